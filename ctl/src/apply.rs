@@ -90,29 +90,23 @@ pub(crate) async fn run(
 
     // The scope is validated first, so that a wrong `--prune` fails before anything is changed.
     let prune_scope =
-        if args.prune { Some(PruneScope::of(&manifests, args.selector.as_ref())?) } else { None };
+        if args.prune { Some(PruneScope::new(&manifests, args.selector.as_ref())?) } else { None };
 
     let client = connection.client()?;
     let options =
         DeployOptions { build: args.build_policy(), dry_run: args.dry_run, prune: args.prune };
-    let Deployed { results, orphans } =
-        apply(&client, &manifests, options, out, |result, out| report_result(args, result, out))
-            .await?;
+    let on_result = |result: &Applied, out: &mut Printer| print_result(args, result, out);
+    let Deployed { results, orphans } = apply(&client, &manifests, options, out, on_result).await?;
 
-    // `report_result` has printed the output for people. Other formats print all objects together.
+    // `print_result` has printed the output for people. Other formats print all objects together.
     if !args.output.is_human_readable() {
-        let mut objects = Vec::new();
-        for result in &results {
-            objects.extend(object(&client, result, args.dry_run).await?);
-        }
-        out.objects(&objects, style(args.output), objects.len() == 1)?;
+        print_objects(args, &results, &client, out).await?;
     }
 
     if args.wait.is_enabled() && !args.dry_run {
-        let goals = results.iter().filter_map(workload).map(WaitGoal::after_apply).collect();
-        wait_until_ready(&client, goals, out).await?;
-        crate::wait::wait_for_hosts(&client, results.iter().filter_map(workload).collect(), out)
-            .await?;
+        let workloads = || results.iter().filter_map(applied_workload);
+        wait_until_ready(&client, workloads().map(WaitGoal::after_apply).collect(), out).await?;
+        crate::wait::wait_for_hosts(&client, workloads().collect(), out).await?;
     }
 
     // Pruning comes after the wait, so that a failed rollout leaves the old workloads running.
@@ -129,6 +123,22 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Prints the applied objects in a machine-readable format.
+async fn print_objects(
+    args: &ApplyOptions,
+    results: &[Applied],
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let mut objects = Vec::new();
+    for result in results {
+        if let Some(object) = applied_object(client, result, args.dry_run).await? {
+            objects.push(object);
+        }
+    }
+    out.objects(&objects, style(args.output))
+}
+
 /// Deletes the workloads in `scope` that are no longer in the files. `orphans` are such workloads
 /// of the Compose project; each one that `scope` doesn't cover gets a warning.
 async fn prune(
@@ -138,7 +148,7 @@ async fn prune(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let pruned = scope.prune(client, args.dry_run).await?;
+    let pruned = scope.delete_absent(client, args.dry_run).await?;
     for name in &pruned.names {
         let line = format!("workload/{name} pruned{}", dry_suffix(args.dry_run));
         // Machine-readable output must have stdout to itself, and notes go to stderr.
@@ -162,7 +172,7 @@ async fn prune(
 }
 
 /// Prints the changes that manifests would make. Returns whether there are any.
-pub(crate) async fn compare(
+pub(crate) async fn print_diff(
     files: &[String],
     compose: &ComposeArgs,
     connection: &Connection,
@@ -176,16 +186,18 @@ pub(crate) async fn compare(
         workload.metadata_mut().etag.clear();
     }
 
-    let options = DeployOptions { build: BuildPolicy::Never, dry_run: true, prune: false };
-    let mut changes = apply(&client, &manifests, options, out, |_, _| Ok(())).await?.results;
+    let dry_run = true;
+    let options = DeployOptions { build: BuildPolicy::Never, dry_run, prune: false };
+    let print_nothing = |_: &Applied, _: &mut Printer| anyhow::Ok(());
+    let mut changes = apply(&client, &manifests, options, out, print_nothing).await?.results;
     changes.retain(|result| change(result) != Change::Unchanged);
 
     for result in &changes {
         match result {
             Applied::Workload(response) => show_diff(response, out)?,
-            Applied::Secret(response) => Stored::from(response.clone()).report(true, out)?,
-            Applied::Config(response) => Stored::from(response.clone()).report(true, out)?,
-            Applied::Object(result) => report_object(result, true, out)?,
+            Applied::Secret(response) => Stored::from(response.clone()).report(dry_run, out)?,
+            Applied::Config(response) => Stored::from(response.clone()).report(dry_run, out)?,
+            Applied::Object(result) => report_object(result, dry_run, out)?,
         }
     }
 
@@ -201,7 +213,7 @@ async fn apply(
     report: impl Fn(&Applied, &mut Printer) -> anyhow::Result<()>,
 ) -> anyhow::Result<Deployed> {
     if let Some(project) = &manifests.project {
-        return project::deploy(client, (manifests, project), options, out, report).await;
+        return project::deploy(client, manifests, project, options, out, report).await;
     }
 
     let request = ApplyRequest { validate_only: options.dry_run, ..Default::default() };
@@ -213,7 +225,7 @@ async fn apply(
     Ok(Deployed { results, orphans: Vec::new() })
 }
 
-fn report_result(args: &ApplyOptions, result: &Applied, out: &mut Printer) -> anyhow::Result<()> {
+fn print_result(args: &ApplyOptions, result: &Applied, out: &mut Printer) -> anyhow::Result<()> {
     match result {
         Applied::Workload(response) => report(args, response, out)?,
         _ if !args.output.is_human_readable() => {}
@@ -225,13 +237,13 @@ fn report_result(args: &ApplyOptions, result: &Applied, out: &mut Printer) -> an
     Ok(())
 }
 
-fn workload(result: &Applied) -> Option<&Workload> {
+fn applied_workload(result: &Applied) -> Option<&Workload> {
     if let Applied::Workload(response) = result { response.workload.as_ref() } else { None }
 }
 
 /// Returns the object that was applied. A generic result has only its name, so it is fetched, if it
 /// was stored.
-async fn object(
+async fn applied_object(
     client: &Client,
     result: &Applied,
     dry_run: bool,

@@ -16,7 +16,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Chooses the one scheduler on which to create a cluster: one that has a cluster already, and
 /// otherwise the first.
-pub(crate) async fn founder(client: &Client) -> anyhow::Result<Client> {
+pub(crate) async fn scheduler_for_new_cluster(client: &Client) -> anyhow::Result<Client> {
     status(client).await?;
     let mut all = statuses(client).await;
     let member = all.iter().position(|(_, status)| !status.cluster_id.is_empty());
@@ -53,9 +53,17 @@ pub(crate) async fn most_up_to_date(client: &Client) -> Option<(Client, Cluster)
     statuses(client).await.into_iter().max_by_key(|(_, status)| rank(status))
 }
 
+/// Returns the cluster's status as the most up-to-date scheduler sees it.
+pub(crate) async fn best_status(client: &Client) -> Result<Cluster, CallError> {
+    let (_scheduler, status) = best_scheduler_and_status(client).await?;
+    Ok(status)
+}
+
 /// Like [`most_up_to_date`]. If no scheduler responds in time, asks once more, which also yields
-/// the error.
-pub(crate) async fn best_status(client: &Client) -> Result<(Option<Client>, Cluster), CallError> {
+/// the error. There is then no client for the scheduler that has responded.
+pub(crate) async fn best_scheduler_and_status(
+    client: &Client,
+) -> Result<(Option<Client>, Cluster), CallError> {
     match most_up_to_date(client).await {
         Some((best, status)) => Ok((Some(best), status)),
         None => Ok((None, status(client).await?)),

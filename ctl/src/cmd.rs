@@ -65,7 +65,7 @@ use crate::wait::EXIT_INTERRUPTED;
 
 /// Parses workload names from command-line arguments. `verb` is the past participle, such as
 /// "scaled", for the error message if an argument names another kind of object.
-fn workloads(args: &[String], namespace: &str, verb: &str) -> anyhow::Result<Vec<String>> {
+fn workload_names(args: &[String], namespace: &str, verb: &str) -> anyhow::Result<Vec<String>> {
     let ObjectSelection { kind, names } =
         ObjectSelection::parse_with_default_kind(ObjectKind::Workload, args, namespace)?;
     if kind != ObjectKind::Workload {

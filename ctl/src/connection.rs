@@ -72,6 +72,10 @@ impl std::fmt::Debug for Token {
     }
 }
 
+/// Lets one attempt of a call take as long as it needs, apart from `--timeout`. For
+/// [`Client::call_with`].
+pub(crate) const NO_ATTEMPT_TIMEOUT: Option<Duration> = None;
+
 /// The schedulers to connect to, in the order in which they are tried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Endpoints {
@@ -199,18 +203,22 @@ impl Connection {
     /// local cluster followed by that of this machine's scheduler service.
     fn endpoints_in(&self, host: &HostEnv<'_>) -> Result<Endpoints, EndpointsError> {
         let local = local_dir(host.variable);
-        let sockets = match &self.socket {
-            Some(socket) => vec![socket.clone()],
-            None if self.server.is_empty() => {
-                let service_socket =
-                    Some(PathBuf::from(SCHEDULER_SOCKET)).filter(|path| (host.exists)(path));
-                (host.sockets)(&local).into_iter().chain(service_socket).collect()
+        if self.socket.is_none() && !self.server.is_empty() {
+            // The local cluster's admin certificates are the default, if they exist.
+            let admin_dir = Some(local.join("admin")).filter(|dir| (host.exists)(dir));
+            return self.servers(admin_dir);
+        }
+
+        let mut sockets = Vec::new();
+        if let Some(socket) = &self.socket {
+            sockets.push(socket.clone());
+        } else {
+            sockets.extend((host.sockets)(&local));
+            if (host.exists)(Path::new(SCHEDULER_SOCKET)) {
+                sockets.push(PathBuf::from(SCHEDULER_SOCKET));
             }
-            None => {
-                // The local cluster's admin certificates are the default, if they exist.
-                return self.servers(Some(local.join("admin")).filter(|dir| (host.exists)(dir)));
-            }
-        };
+        }
+
         if sockets.is_empty() {
             return Err(EndpointsError::NoCluster { local: local.display().to_string() });
         }

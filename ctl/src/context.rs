@@ -47,70 +47,90 @@ pub(crate) fn resolve(flags: Connection) -> Result<Connection> {
     resolve_with(flags, &variable, ClientConfig::load)
 }
 
-/// Resolves connection settings: flags override environment variables, which override the current
-/// context. So a script that specifies a cluster never reaches the one that the user last switched
-/// to.
+/// Fills in each connection setting that no flag gives.
+///
+/// The environment overrides the current context, so a script that specifies a cluster never
+/// reaches the one that the user last switched to. But a context that `--context` names overrides
+/// the environment.
 pub(crate) fn resolve_with(
-    mut flags: Connection,
-    variable: &dyn Fn(&str) -> Option<String>,
-    load: impl FnOnce() -> Result<ClientConfig>,
+    mut connection: Connection,
+    env_var: &dyn Fn(&str) -> Option<String>,
+    load_config: impl FnOnce() -> Result<ClientConfig>,
 ) -> Result<Connection> {
-    // A context that is named on the command line overrides the environment.
-    let prefers_context = flags.context.is_some();
-
-    if !prefers_context && !flags.has_address() {
-        if let Some(socket) = variable("DRAY_SOCKET") {
-            flags.socket = Some(socket.into());
-        } else if let Some(servers) = variable("DRAY_SERVER") {
-            flags.server = servers.split(',').map(|server| server.trim().into()).collect();
+    // An address from the environment comes first, because it decides which context applies.
+    if connection.context.is_none() && !connection.has_address() {
+        if let Some(socket) = env_var("DRAY_SOCKET") {
+            connection.socket = Some(socket.into());
+        } else if let Some(servers) = env_var("DRAY_SERVER") {
+            connection.server = servers.split(',').map(|server| server.trim().into()).collect();
         }
     }
 
-    let context = selected_context(&flags, variable, load)?;
+    let context = selected_context(&connection, env_var, load_config)?;
 
-    // A Unix socket uses no certificates.
-    let saved_cert_dir = if flags.socket.is_none() { context.cert_dir } else { None };
+    // The token is chosen while `cert_dir` still has only the value of its flag.
+    connection.token = choose_token(&connection, &context, env_var);
+    connection.cert_dir = choose_cert_dir(&connection, &context, env_var);
+    connection.saved_ca = context.ca;
 
-    // Certificates on the command line may be for another cluster than the saved token, which is
-    // then not sent. `--cert` rules out any token. `--cert-dir` still allows `DRAY_TOKEN`, because
-    // the directory may have only the CA's certificate.
-    let saved_token = if flags.cert_dir.is_none() { context.token } else { None };
-    flags.token = if flags.cert.is_some() {
-        None
-    } else if prefers_context {
-        saved_token
-    } else {
-        variable("DRAY_TOKEN").map(Token).or(saved_token)
-    };
-    flags.saved_ca = context.ca;
-
-    if !flags.has_address() {
-        flags.server = context.servers;
-        flags.socket = context.socket;
+    if !connection.has_address() {
+        connection.server = context.servers;
+        connection.socket = context.socket;
     }
 
+    let namespace = by_precedence(&connection, context.namespace, env_var("DRAY_NAMESPACE"));
+    connection.default_namespace = namespace.as_deref().map(parse_namespace).transpose()?;
+
+    Ok(connection)
+}
+
+/// Chooses the bearer token. Certificates on the command line may be for another cluster than the
+/// context's token, which is then not sent.
+fn choose_token(
+    flags: &Connection,
+    context: &ClusterContext,
+    env_var: &dyn Fn(&str) -> Option<String>,
+) -> Option<Token> {
+    if flags.cert.is_some() {
+        return None;
+    }
+
+    let from_context = if flags.cert_dir.is_none() { context.token.clone() } else { None };
+    if flags.context.is_some() {
+        return from_context;
+    }
+
+    // Unlike `--cert`, `--cert-dir` allows this token: the directory may have only `ca.pem`.
+    env_var("DRAY_TOKEN").map(Token).or(from_context)
+}
+
+/// Chooses the certificate directory: that of `--cert-dir`, of the context or of `DRAY_CERT_DIR`.
+fn choose_cert_dir(
+    flags: &Connection,
+    context: &ClusterContext,
+    env_var: &dyn Fn(&str) -> Option<String>,
+) -> Option<PathBuf> {
+    // A Unix socket uses no certificates.
+    let from_context = if flags.socket.is_none() { context.cert_dir.clone() } else { None };
+
     // `DRAY_CERT_DIR` applies only to TLS connections whose CA isn't in the context.
-    let needs_cert_dir =
-        flags.socket.is_none() && !flags.server.is_empty() && flags.saved_ca.is_none();
-    let env_cert_dir =
-        if needs_cert_dir { variable("DRAY_CERT_DIR").map(PathBuf::from) } else { None };
-    let cert_dir = if prefers_context {
-        saved_cert_dir.or(env_cert_dir)
+    let uses_tls = if flags.has_address() {
+        flags.socket.is_none()
     } else {
-        env_cert_dir.or(saved_cert_dir)
+        context.socket.is_none() && !context.servers.is_empty()
     };
-    flags.cert_dir = flags.cert_dir.or(cert_dir);
-
-    let saved_namespace = context.namespace;
-    let env_namespace = variable("DRAY_NAMESPACE");
-    let namespace = if prefers_context {
-        saved_namespace.or(env_namespace)
+    let from_env = if uses_tls && context.ca.is_none() {
+        env_var("DRAY_CERT_DIR").map(PathBuf::from)
     } else {
-        env_namespace.or(saved_namespace)
+        None
     };
-    flags.default_namespace = namespace.as_deref().map(parse_namespace).transpose()?;
 
-    Ok(flags)
+    flags.cert_dir.clone().or(by_precedence(flags, from_context, from_env))
+}
+
+/// Chooses between two sources of a setting. The context wins only if `--context` has named it.
+fn by_precedence<T>(flags: &Connection, from_context: Option<T>, from_env: Option<T>) -> Option<T> {
+    if flags.context.is_some() { from_context.or(from_env) } else { from_env.or(from_context) }
 }
 
 /// Returns the context that applies. It is empty if a cluster has been specified otherwise.
@@ -129,6 +149,7 @@ fn selected_context(
     if let Some(name) = variable("DRAY_CONTEXT") {
         return load()?.get(&name);
     }
+    // This variable selects a local cluster, which needs no context.
     if variable("DRAY_LOCAL_DIR").is_some() {
         return Ok(ClusterContext::default());
     }

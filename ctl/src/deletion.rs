@@ -41,6 +41,14 @@ impl DeleteOptions {
     }
 }
 
+/// The result of deleting several objects.
+pub(crate) struct DeleteOutcome {
+    /// The objects whose deletion the schedulers have accepted.
+    pub(crate) deleted: ObjectSelection,
+    /// A failure if they have refused any other.
+    pub(crate) exit_code: ExitCode,
+}
+
 /// Parses the label selector of a deletion. An empty one, as from an unset shell variable, would
 /// select everything.
 pub(crate) fn parse_selector(text: &str) -> anyhow::Result<Selector> {
@@ -57,11 +65,11 @@ pub(crate) async fn delete_and_wait(
     wait: WaitFlags,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let (deleted, code) = delete_objects(client, target, options, out).await?;
+    let DeleteOutcome { deleted, exit_code } = delete_objects(client, target, options, out).await?;
     if !options.dry_run {
         report_when_deleted(client, &deleted, wait, out).await?;
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
 /// Prints the result for objects that are deleted asynchronously, by default once they are gone.
@@ -91,15 +99,15 @@ fn is_deleted_asynchronously(kind: ObjectKind) -> bool {
     matches!(kind, ObjectKind::Workload | ObjectKind::Node | ObjectKind::Namespace)
 }
 
-/// Deletes objects, and returns the deleted ones and the exit code. If a deletion is rejected,
-/// prints the error and continues with the rest. The caller prints the result for kinds that are
-/// deleted asynchronously (see [`is_deleted_asynchronously`]).
+/// Deletes objects. If a deletion is rejected, prints the error and continues with the rest. The
+/// caller prints the result for kinds that are deleted asynchronously, with
+/// [`report_when_deleted`].
 pub(crate) async fn delete_objects(
     client: &Client,
     target: &ObjectSelection,
     options: DeleteOptions,
     out: &mut Printer,
-) -> anyhow::Result<(ObjectSelection, ExitCode)> {
+) -> anyhow::Result<DeleteOutcome> {
     let kind = target.kind;
     let Some(delete) = kind.info().delete else {
         let deletable = ObjectKind::ALL.iter().filter(|kind| kind.info().delete.is_some());
@@ -111,27 +119,26 @@ pub(crate) async fn delete_objects(
     };
 
     let mut deleted = Vec::new();
-    let mut code = ExitCode::SUCCESS;
+    let mut exit_code = ExitCode::SUCCESS;
     for name in &target.names {
         let request = options.request(name);
         match client.call(|channel| delete(channel, request.clone())).await {
-            Ok(name) if is_deleted_asynchronously(kind) && !options.dry_run => deleted.push(name),
             Ok(name) => {
-                out.line(format_args!(
-                    "{}/{name} deleted{}",
-                    kind.singular(),
-                    dry_suffix(options.dry_run)
-                ))?;
+                let is_reported_later = is_deleted_asynchronously(kind) && !options.dry_run;
+                if !is_reported_later {
+                    let dry = dry_suffix(options.dry_run);
+                    out.line(format_args!("{}/{name} deleted{dry}", kind.singular()))?;
+                }
                 deleted.push(name);
             }
             Err(error) if options.ignore_not_found && error.code() == Some(Code::NotFound) => {}
-            Err(error @ CallError::Refused(_)) => code = out.failure(&error.into()),
+            Err(error @ CallError::Refused(_)) => exit_code = out.failure(&error.into()),
             // No scheduler responded, so the remaining requests would time out too.
             Err(error @ CallError::Unreachable { .. }) => return Err(error.into()),
         }
     }
 
-    Ok((ObjectSelection { kind, names: deleted }, code))
+    Ok(DeleteOutcome { deleted: ObjectSelection { kind, names: deleted }, exit_code })
 }
 
 /// Deletes objects without printing anything, stopping at the first error.

@@ -76,69 +76,83 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
 
-    // The watch starts first, so that it tells this drain's migrations from earlier ones.
-    let waits = options.wait.is_enabled() && !options.dry_run;
-    let departures = if waits { Some(Departures::open(client, node).await?) } else { None };
-
-    let plan = drain(client, node, options.deadline, options.dry_run).await?;
-    show(out, node, &plan, options.dry_run)?;
-
     if options.dry_run {
-        out.note(DRY_RUN_NOTE);
-        let is_late = plan.fallbacks.iter().any(|fallback| fallback.method() == DrainMethod::Late);
-        return Ok(if plan.blocked.is_empty() && !is_late {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        });
+        return preview(node, options.deadline, client, out).await;
     }
+
+    // The watch starts first, so that it tells this drain's migrations from earlier ones.
+    let departures =
+        if options.wait.is_enabled() { Some(Departures::open(client, node).await?) } else { None };
+
+    let plan = request_drain(client, drain_request(node, options.deadline)).await?;
+    print_plan(out, node, &plan, options.dry_run)?;
 
     // With `--no-wait` there is no watch, and the drain continues in the cluster.
     let Some(departures) = departures else { return Ok(ExitCode::SUCCESS) };
 
     let what = format!("waiting for node/{node} (still draining)");
     let draining = with_timeout(client, &what, out, async |out| {
-        until_empty(client, node, &plan, departures, out).await
+        follow_drain(client, node, &plan, departures, out).await
     });
-    let Some(DrainOutcome { remaining, lost }) = unless_interrupted(draining).await? else {
+    let Some(outcome) = unless_interrupted(draining).await? else {
         out.note(still_draining_note(node));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
+    if !outcome.remaining.is_empty() || !outcome.lost.is_empty() {
+        warn_about_incomplete_drain(node, &outcome, out);
+        return Ok(ExitCode::FAILURE);
+    }
 
-    for task in &lost {
+    out.line(format_args!("node/{node} drained"))?;
+    if let Some(deadline) = options.deadline
+        && let Some(overrun) = started.elapsed().checked_sub(deadline)
+    {
+        out.warning(format_args!(
+            "the drain missed its deadline by {:.1} s",
+            overrun.as_secs_f32()
+        ));
+        return Ok(ExitCode::FAILURE);
+    }
+
+    let closing = wait_for_connections(client, node, options.connections.unwrap_or_default(), out);
+    Ok(unless_interrupted(closing).await?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
+}
+
+/// Prints what a drain would do. The exit code is 1 if a task is blocked, or would miss the
+/// deadline.
+async fn preview(
+    node: &str,
+    deadline: Option<Duration>,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let dry_run = true;
+    let request = DrainNodeRequest { validate_only: dry_run, ..drain_request(node, deadline) };
+    let plan = request_drain(client, request).await?;
+    print_plan(out, node, &plan, dry_run)?;
+    out.note(DRY_RUN_NOTE);
+
+    let is_late = plan.fallbacks.iter().any(|fallback| fallback.method() == DrainMethod::Late);
+    Ok(if plan.blocked.is_empty() && !is_late { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Warns about each task that a drain has failed to migrate, and says what the user can do.
+fn warn_about_incomplete_drain(node: &str, outcome: &DrainOutcome, out: &mut Printer) {
+    for task in &outcome.lost {
         out.warning(format_args!(
             "{node} was lost before {task} was migrated: the task lost its memory and will \
              restart on another node if possible"
         ));
     }
 
-    if remaining.is_empty() && lost.is_empty() {
-        out.line(format_args!("node/{node} drained"))?;
-        if let Some(overrun) =
-            options.deadline.and_then(|deadline| started.elapsed().checked_sub(deadline))
-        {
-            out.warning(format_args!(
-                "the drain missed its deadline by {:.1} s",
-                overrun.as_secs_f32()
-            ));
-            return Ok(ExitCode::FAILURE);
-        }
-
-        let closing =
-            wait_for_connections(client, node, options.connections.unwrap_or_default(), out);
-        return Ok(unless_interrupted(closing).await?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)));
-    }
-
-    for BlockedTask { task, reason } in &remaining {
+    for BlockedTask { task, reason } in &outcome.remaining {
         out.warning(format_args!("{task} is still on {node}: {reason}"));
     }
-
-    if !remaining.is_empty() {
+    if !outcome.remaining.is_empty() {
         out.note(BLOCKED_TASKS_HINT);
     }
 
     out.note(still_draining_note(node));
-    Ok(ExitCode::FAILURE)
 }
 
 /// Waits up to `limit` for external connections through the node to close, and warns about any that
@@ -149,6 +163,7 @@ async fn wait_for_connections(
     limit: Duration,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
+    let was_asked_to_wait = !limit.is_zero();
     let deadline = Instant::now() + limit;
     let mut spinner = Spinner::new(out);
     loop {
@@ -159,11 +174,14 @@ async fn wait_for_connections(
             Err(error) => {
                 let failure =
                     format!("failed to check for external connections through {node}: {error}");
-                anyhow::ensure!(limit.is_zero(), failure);
+                if was_asked_to_wait {
+                    anyhow::bail!(failure);
+                }
                 out.warning(failure);
                 return Ok(ExitCode::SUCCESS);
             }
         };
+        // There is no summary once no connection is left.
         let Some(summary) = connections::summary(&routed) else { return Ok(ExitCode::SUCCESS) };
 
         let message = format!("external connections still routed through {node}: {summary}");
@@ -173,7 +191,7 @@ async fn wait_for_connections(
                 "{message}; they will break if the machine shuts down (use `--connections 5m` to \
                  wait for them)"
             ));
-            return Ok(if limit.is_zero() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+            return Ok(if was_asked_to_wait { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }
 
         spinner.set_message(out, message);
@@ -190,27 +208,26 @@ fn still_draining_note(node: &str) -> String {
     format!("node/{node} is still draining; to cancel, run `clusterctl uncordon {node}`")
 }
 
-async fn drain(
-    client: &Client,
-    node: &str,
-    deadline: Option<Duration>,
-    validate_only: bool,
-) -> anyhow::Result<DrainNodeResponse> {
-    let request = DrainNodeRequest {
+fn drain_request(node: &str, deadline: Option<Duration>) -> DrainNodeRequest {
+    DrainNodeRequest {
         name: node.into(),
         request_id: request_id(),
-        validate_only,
         deadline: deadline.and_then(dray_proto::time::duration),
         ..Default::default()
-    };
+    }
+}
+
+async fn request_drain(
+    client: &Client,
+    request: DrainNodeRequest,
+) -> anyhow::Result<DrainNodeResponse> {
     Ok(client
         .call(async |channel| NodeServiceClient::new(channel).drain_node(request.clone()).await)
         .await?)
 }
 
-/// Prints a drain's plan: how each task will leave the node, or what blocks it. A *fallback* is a
-/// method other than an ordinary migration, such as a restart.
-fn show(
+/// Prints a drain's plan: how each task will leave the node, or what blocks it.
+fn print_plan(
     out: &mut Printer,
     node: &str,
     plan: &DrainNodeResponse,
@@ -218,17 +235,9 @@ fn show(
 ) -> anyhow::Result<()> {
     let dry = dry_suffix(dry_run);
     out.line(format_args!("node/{node} draining{dry}"))?;
-    let moving = plan.migrating.iter().map(|task| {
-        match plan.fallbacks.iter().find(|fallback| fallback.task == *task) {
-            Some(fallback) => [
-                task.clone(),
-                enum_name::of(fallback.method()).to_string(),
-                fallback.reason.clone(),
-            ],
-            None => [task.clone(), "migrate".into(), long_transfer(plan, task).unwrap_or_default()],
-        }
-    });
-    match table::plan(moving, &plan.blocked) {
+
+    let rows = plan.migrating.iter().map(|task| plan_row(plan, task));
+    match table::plan(rows, &plan.blocked) {
         Some(table) => out.bytes(table.as_bytes())?,
         None => out.line("no tasks to migrate")?,
     }
@@ -236,6 +245,16 @@ fn show(
     Ok(())
 }
 
+/// Returns the cells TASK, PLAN and REASON for a task that will leave the node. A *fallback* is a
+/// method other than an ordinary migration, such as a restart.
+fn plan_row(plan: &DrainNodeResponse, task: &str) -> [String; 3] {
+    match plan.fallbacks.iter().find(|fallback| fallback.task == task) {
+        Some(fallback) => [task.into(), enum_name::of(fallback.method()), fallback.reason.clone()],
+        None => [task.into(), "migrate".into(), long_transfer(plan, task).unwrap_or_default()],
+    }
+}
+
+/// Describes a task's transfer, if it is expected to take at least a second.
 fn long_transfer(plan: &DrainNodeResponse, task: &str) -> Option<String> {
     let transfer = plan.transfers.iter().find(|transfer| transfer.task == task)?;
     let seconds = transfer.duration.ms() / 1000;
@@ -258,7 +277,7 @@ struct DrainOutcome {
 }
 
 /// Shows the progress of a drain until the node's `Drained` condition is met or has failed.
-async fn until_empty(
+async fn follow_drain(
     client: &Client,
     node: &str,
     plan: &DrainNodeResponse,
@@ -271,19 +290,21 @@ async fn until_empty(
     let mut waiting = Spinner::new(out);
 
     loop {
-        for line in departures.take_finished() {
+        for line in departures.take_newly_finished() {
             waiting.print_above(out, &line);
         }
 
         // The watch may deliver the end of the last migration after the wait has returned.
-        let active = departures.active();
-        if active.is_none()
+        let active_migration = departures.active_migration();
+        if active_migration.is_none()
             && let Some(end) = drain_end
         {
             return Ok(departures.outcome(plan, end));
         }
 
-        if let Some(text) = nodes.objects.get(node).and_then(|node| progress(node, active)) {
+        if let Some(text) =
+            nodes.objects.get(node).and_then(|node| progress_message(node, active_migration))
+        {
             waiting.set_message_quietly(out, text);
         }
 
@@ -323,7 +344,7 @@ async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
 
     loop {
         let waited = client.call_with(RetryPolicy::UntilTimeout, Some(ATTEMPT_TIMEOUT), wait).await;
-        let has_failed = match waited {
+        let has_condition_failed = match waited {
             Ok(_) => return Ok(DrainEnd::default()),
             Err(error) if error.has_reason(Reason::WaitTimeout) => false,
             Err(error) if error.has_reason(Reason::ConditionFailed) => true,
@@ -339,9 +360,12 @@ async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
         // A dry run of the drain says what is blocked now. The condition can't: it names only the
         // first few blocked tasks, whose blockers may be gone by now, and it stays pending for a
         // task that only the other nodes' measured usage blocks.
-        let plan = drain(client, node, None, true).await?;
+        let deadline = None;
+        let dry_run = DrainNodeRequest { validate_only: true, ..drain_request(node, deadline) };
+        let plan = request_drain(client, dry_run).await?;
         let is_node_lost = current.liveness() == Liveness::Lost;
-        let is_stuck = plan.migrating.is_empty() && (has_failed || !plan.blocked.is_empty());
+        let is_stuck =
+            plan.migrating.is_empty() && (has_condition_failed || !plan.blocked.is_empty());
         if is_node_lost || is_stuck {
             return Ok(DrainEnd { blocked: plan.blocked, is_node_lost });
         }
@@ -356,9 +380,9 @@ async fn uncordoned_by(client: &Client, node: &str) -> anyhow::Result<String> {
 }
 
 /// Returns what the `Drained` condition waits for, and what the active migration is doing.
-fn progress(node: &Node, active: Option<&Migration>) -> Option<String> {
+fn progress_message(node: &Node, active_migration: Option<&Migration>) -> Option<String> {
     let Verdict::Pending(message) = Verdict::from(node.condition(DRAINED)?) else { return None };
-    match active.and_then(current_activity) {
+    match active_migration.and_then(current_activity) {
         Some(activity) => Some(format!("{message}: {activity}")),
         None => Some(message),
     }
@@ -381,17 +405,18 @@ impl<'a> Departures<'a> {
         Ok(Departures { migrations, known, migrated: BTreeSet::new() })
     }
 
-    fn active(&self) -> Option<&Migration> {
+    fn active_migration(&self) -> Option<&Migration> {
         self.migrations.objects.values().find(|migration| !is_finished(migration))
     }
 
     /// Returns a line for each migration that has finished since the last call.
-    fn take_finished(&mut self) -> Vec<String> {
+    fn take_newly_finished(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
         for (name, migration) in &self.migrations.objects {
-            if !is_finished(migration) || !self.known.insert(name.clone()) {
+            if !is_finished(migration) || self.known.contains(name) {
                 continue;
             }
+            self.known.insert(name.clone());
 
             let Migration { task, target, failure, .. } = migration;
             if migration.phase() == MigrationPhase::Aborted {

@@ -42,7 +42,7 @@ pub(crate) async fn import(
         let requests = messages.map(|message| ImportImageRequest { message: Some(message) });
         ImageServiceClient::new(channel).import_image(requests).await
     };
-    Ok(upload::send(client, (path, size_bytes), import, out).await?.items)
+    Ok(upload::send(client, path, size_bytes, import, out).await?.items)
 }
 
 /// Downloads a container image from the cluster and writes it to `to` as an OCI archive. Returns

@@ -24,7 +24,7 @@ pub(crate) struct LabelFlags {
 
 impl LabelFlags {
     /// Returns the request for a token with these labels.
-    pub(crate) fn request(
+    pub(crate) fn token_request(
         &self,
         kind: JoinTokenKind,
         node: Option<&str>,
@@ -50,7 +50,7 @@ pub(crate) async fn create_token(
 
 /// Calls `join` with the text of a token that exists only until then. Returns the node that has
 /// used the token.
-pub(crate) async fn with_token(
+pub(crate) async fn with_temporary_token(
     client: &Client,
     request: CreateJoinTokenRequest,
     join: impl AsyncFnOnce(String) -> Result<()>,

@@ -83,7 +83,7 @@ pub(crate) async fn get(
 
     let mut target = ObjectSelection::find(client, words, namespace).await?;
     let filter = filter.clone().resolve_for(&mut target, namespace)?;
-    show(target, &filter, options, client, scope, out).await
+    list_or_watch(target, &filter, options, client, scope, out).await
 }
 
 /// Parses `all` and `KIND,KIND...`. Returns `None` for any other arguments.
@@ -123,19 +123,13 @@ async fn show_kinds(
     lists.retain(|list| !list.is_empty());
     let style = options.style(scope);
     if !output.is_human_readable() {
-        out.objects(&lists.concat(), style, false)?;
+        out.object_list(&lists.concat(), style)?;
     } else if lists.is_empty() {
         let names: Vec<_> = kinds.iter().map(|kind| kind.plural()).collect();
         out.note(none_found(client, &names.join(" or "), scope).await);
     } else {
-        out.bytes(
-            lists
-                .iter()
-                .map(|list| render::table(list, style))
-                .collect::<Vec<_>>()
-                .join("\n")
-                .as_bytes(),
-        )?;
+        let tables: Vec<_> = lists.iter().map(|list| render::table(list, style)).collect();
+        out.bytes(tables.join("\n").as_bytes())?;
     }
 
     Ok(ExitCode::SUCCESS)
@@ -150,7 +144,8 @@ pub(crate) async fn list(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let target = ObjectSelection { kind, names: Vec::new() };
-    show(target, &ObjectFilter::default(), args, client, args.scope.or(namespace), out).await
+    list_or_watch(target, &ObjectFilter::default(), args, client, args.scope.or(namespace), out)
+        .await
 }
 
 /// Prints all objects of a kind, for `list` subcommands that have only `--output`, such as
@@ -166,7 +161,7 @@ pub(crate) async fn print_all(
     if all.is_empty() && format.is_human_readable() {
         out.note(none_found(client, kind.plural(), scope).await);
     }
-    out.objects(&all, PrintOptions { scope, ..style(format) }, false)
+    out.object_list(&all, PrintOptions { scope, ..style(format) })
 }
 
 /// Says that a list is empty, and whether that is because its namespace doesn't exist.
@@ -184,7 +179,7 @@ async fn none_found(client: &Client, what: &str, scope: Scope<'_>) -> String {
 
 /// Lists or watches the objects of one kind. If the schedulers have no quorum, prints their last
 /// known state, and the exit code is 1.
-async fn show(
+async fn list_or_watch(
     target: ObjectSelection,
     filter: &ObjectFilter,
     args: &ListOptions,
@@ -192,18 +187,7 @@ async fn show(
     scope: Scope<'_>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    if !target.names.is_empty() && !args.selector.is_empty() {
-        bail_usage!("names cannot be combined with --selector");
-    }
-
-    if !target.names.is_empty()
-        && scope == Scope::All
-        && target.kind.namespacing() == Namespacing::InName
-    {
-        bail_usage!(
-            "names cannot be combined with --all-namespaces; use -n NAMESPACE or NAME.NAMESPACE"
-        );
-    }
+    check_names_fit_flags(&target, args, scope)?;
 
     // Kinds such as nodes are in no namespace.
     let scope = if target.kind.namespacing() == Namespacing::None { Scope::All } else { scope };
@@ -220,47 +204,95 @@ async fn show(
         return follow(client, watch, is_selected, WatchTable::new(target.kind, style), out).await;
     }
 
-    // Without a quorum, a read would only time out. So if it is slow, check for that meanwhile.
+    let Listed { mut objects, is_stale } =
+        fetch_or_last_known(client, &target, &selection, out).await?;
+    objects.retain(|object| filter.matches(object, style.now_ms));
+    args.sort(&mut objects, out)?;
+
+    if objects.is_empty() && args.output.is_human_readable() {
+        // For one namespace, `none_found` would look it up, which times out without a quorum.
+        let scope = if is_stale { Scope::All } else { scope };
+        out.note(none_found(client, target.kind.plural(), scope).await);
+    }
+
+    if target.names.len() == 1 {
+        out.objects(&objects, style)?;
+    } else {
+        out.object_list(&objects, style)?;
+    }
+    warn_about_silent_node(&objects, out);
+
+    Ok(if is_stale { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Refuses the names of objects together with flags that select objects in another way.
+fn check_names_fit_flags(
+    target: &ObjectSelection,
+    args: &ListOptions,
+    scope: Scope<'_>,
+) -> Result<(), UsageError> {
+    if target.names.is_empty() {
+        return Ok(());
+    }
+
+    if !args.selector.is_empty() {
+        bail_usage!("names cannot be combined with --selector");
+    }
+    if scope == Scope::All && target.kind.namespacing() == Namespacing::InName {
+        bail_usage!(
+            "names cannot be combined with --all-namespaces; use -n NAMESPACE or NAME.NAMESPACE"
+        );
+    }
+    Ok(())
+}
+
+/// The objects that a read has returned.
+struct Listed {
+    objects: Vec<Object>,
+    /// Whether they are only the last known state, because the schedulers have no quorum.
+    is_stale: bool,
+}
+
+/// Fetches the objects. Without a quorum that would only time out, so a slow read checks for one
+/// meanwhile, and falls back to the last known state.
+async fn fetch_or_last_known(
+    client: &Client,
+    target: &ObjectSelection,
+    selection: &Selection,
+    out: &mut Printer,
+) -> anyhow::Result<Listed> {
     let quorum_lost = async {
         tokio::time::sleep(QUORUM_CHECK_DELAY).await;
         client_without_quorum(client).await
     };
 
-    // Cancel-safe: both arms only read.
-    let (mut objects, code) = tokio::select! {
-        objects = fetch(client, &target, &selection) => (objects?, ExitCode::SUCCESS),
-        Some(scheduler) = quorum_lost => {
-            out.warning("the schedulers have no quorum; showing the last known state, which may \
-                         be stale");
-            let stale = Selection { allow_stale: true, ..selection.clone() };
-            let mut objects = object::select(&scheduler, target.kind, &stale).await?;
-            objects.retain(|object| is_named(&target, object));
-            (objects, ExitCode::FAILURE)
+    // Cancel-safe: both arms only read. If there is a quorum, the second yields `None`, and the
+    // read continues.
+    let scheduler = tokio::select! {
+        fetched = fetch(client, target, selection) => {
+            return Ok(Listed { objects: fetched?, is_stale: false });
         }
+        Some(scheduler) = quorum_lost => scheduler,
     };
-    objects.retain(|object| filter.matches(object, style.now_ms));
-    args.sort(&mut objects, out)?;
 
-    if objects.is_empty() && args.output.is_human_readable() {
-        // Without a quorum, looking up the namespace would only time out.
-        let scope = if code == ExitCode::SUCCESS { scope } else { Scope::All };
-        out.note(none_found(client, target.kind.plural(), scope).await);
-    }
+    out.warning("the schedulers have no quorum; showing the last known state, which may be stale");
+    let stale = Selection { allow_stale: true, ..selection.clone() };
+    let mut objects = object::select(&scheduler, target.kind, &stale).await?;
+    objects.retain(|object| is_named(target, object));
+    Ok(Listed { objects, is_stale: true })
+}
 
-    out.objects(&objects, style, target.names.len() == 1)?;
-
-    // The state of a task on a silent node may be stale. One warning about that is enough.
-    for object in &objects {
+/// Warns, once, if the state of a task may be stale because its node is missing heartbeats.
+fn warn_about_silent_node(objects: &[Object], out: &mut Printer) {
+    for object in objects {
         if let Object::Task(task) = object
             && task.node_silent
             && !task.message.is_empty()
         {
             out.warning(&task.message);
-            break;
+            return;
         }
     }
-
-    Ok(code)
 }
 
 fn is_named(target: &ObjectSelection, object: &Object) -> bool {
@@ -293,57 +325,70 @@ async fn follow(
     mut table: WatchTable<'_>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let style = table.style;
     // The last state of each object that was printed, because a removal reports only the name.
-    let mut last_printed = BTreeMap::new();
+    let mut last_printed: BTreeMap<String, Object> = BTreeMap::new();
     loop {
-        let (object, removed) = match next(client, &mut watch, out).await? {
-            WatchEvent::Updated(object) => (object, false),
-            WatchEvent::Removed(object) => match last_printed.remove(&object.name()) {
-                Some(last) => (last, true),
-                None => continue,
-            },
+        match next_event(client, &mut watch, out).await? {
+            WatchEvent::Updated(object) => {
+                let was_printed = last_printed.remove(&object.name()).is_some();
+                let matches_now = is_selected(&object);
+
+                // An object that no longer matches, such as a task that has left the selected node,
+                // is printed one last time.
+                if matches_now || was_printed {
+                    let removed = false;
+                    print_change(&object, removed, &mut table, out)?;
+                }
+                // Events aren't remembered, because their expiry is not worth a row.
+                if matches_now && object.kind() != ObjectKind::Event {
+                    last_printed.insert(object.name(), object);
+                }
+            }
+            WatchEvent::Removed(object) => {
+                if let Some(last) = last_printed.remove(&object.name())
+                    && is_selected(&last)
+                {
+                    let removed = true;
+                    print_change(&last, removed, &mut table, out)?;
+                }
+            }
             // The table holds back the initial objects until now, to align their columns.
-            WatchEvent::Synced if style.format.is_human_readable() => {
-                table.flush(out)?;
-                continue;
+            WatchEvent::Synced if table.style.format.is_human_readable() => {
+                table.print_initial_objects(out)?;
             }
-            WatchEvent::Synced | WatchEvent::Restarted => continue,
-        };
-
-        // An object that no longer matches, such as a task that has left the selected node, is
-        // printed one last time.
-        let was_printed = last_printed.remove(&object.name()).is_some();
-        match is_selected(&object) {
-            // Events aren't remembered, so their removal is skipped above: their expiry is not
-            // worth a row.
-            true if object.kind() != ObjectKind::Event && !removed => {
-                drop(last_printed.insert(object.name(), object.clone()))
-            }
-            false if !was_printed => continue,
-            true | false => {}
-        }
-
-        let change = |encoding: Encoding| Change { object: encoding.adapt(object.json()), removed };
-        match style.format {
-            Format::Table | Format::Wide => table.row(out, &object, removed)?,
-            Format::Data(Encoding::Json) => out.json_line(&change(Encoding::Json))?,
-            Format::Data(Encoding::Yaml) => {
-                out.line("---")?;
-                out.yaml(&change(Encoding::Yaml))?;
-            }
-            Format::Data(jsonpath) => out.data(jsonpath, &change(jsonpath))?,
-            Format::Name => {
-                let gone = if removed { " removed" } else { "" };
-                out.line(format_args!("{}{gone}", render::reference(&object, style.scope)))?;
-            }
+            WatchEvent::Synced | WatchEvent::Restarted => {}
         }
     }
 }
 
+/// Prints an object that was updated or `removed`, in the format of the table's style.
+fn print_change(
+    object: &Object,
+    removed: bool,
+    table: &mut WatchTable<'_>,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let style = table.style;
+    let change = |encoding: Encoding| Change { object: encoding.adapt(object.json()), removed };
+    match style.format {
+        Format::Table | Format::Wide => table.print_row(out, object, removed)?,
+        Format::Data(Encoding::Json) => out.json_line(&change(Encoding::Json))?,
+        Format::Data(Encoding::Yaml) => {
+            out.line("---")?;
+            out.yaml(&change(Encoding::Yaml))?;
+        }
+        Format::Data(jsonpath) => out.data(jsonpath, &change(jsonpath))?,
+        Format::Name => {
+            let gone = if removed { " removed" } else { "" };
+            out.line(format_args!("{}{gone}", render::reference(object, style.scope)))?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the next watch event. Without `--timeout`, waits indefinitely for unreachable
 /// schedulers.
-async fn next(
+async fn next_event(
     client: &Client,
     watch: &mut ObjectWatch<'_>,
     out: &mut Printer,
@@ -367,19 +412,24 @@ async fn next(
 struct WatchTable<'a> {
     style: PrintOptions<'a>,
     kind: ObjectKind,
-    first: Option<Vec<Object>>,
+    initial_objects: Option<Vec<Object>>,
     widths: Vec<usize>,
 }
 
 impl<'a> WatchTable<'a> {
     fn new(kind: ObjectKind, style: PrintOptions<'a>) -> WatchTable<'a> {
-        WatchTable { style, kind, first: Some(Vec::new()), widths: Vec::new() }
+        WatchTable { style, kind, initial_objects: Some(Vec::new()), widths: Vec::new() }
     }
 
-    /// Prints the row of an object that has changed. Before the first `flush`, only collects the
-    /// object.
-    fn row(&mut self, out: &mut Printer, object: &Object, removed: bool) -> std::io::Result<()> {
-        if let Some(initial_objects) = self.first.as_mut() {
+    /// Prints the row of an object that has changed. Before `print_initial_objects`, only collects
+    /// the object.
+    fn print_row(
+        &mut self,
+        out: &mut Printer,
+        object: &Object,
+        removed: bool,
+    ) -> std::io::Result<()> {
+        if let Some(initial_objects) = self.initial_objects.as_mut() {
             if !removed {
                 initial_objects.push(object.clone());
             }
@@ -393,6 +443,8 @@ impl<'a> WatchTable<'a> {
         if removed && let Some(name) = cells.get_mut(name_column.unwrap_or(0)) {
             name.push_str(" (removed)");
         }
+
+        // Without `-o wide`, the remark is a last column.
         if style.format == Format::Table {
             cells.push(object.remark(style.now_ms));
         }
@@ -401,8 +453,8 @@ impl<'a> WatchTable<'a> {
         out.line(table::padded(&cells, &self.widths))
     }
 
-    fn flush(&mut self, out: &mut Printer) -> std::io::Result<()> {
-        let Some(first) = self.first.take() else { return Ok(()) };
+    fn print_initial_objects(&mut self, out: &mut Printer) -> std::io::Result<()> {
+        let Some(first) = self.initial_objects.take() else { return Ok(()) };
         let heading = render::heading(self.kind, self.style);
         let rows: Vec<_> = first.iter().map(|object| render::row(object, self.style)).collect();
         let titles = heading.iter().map(|title| (*title).to_owned()).collect();

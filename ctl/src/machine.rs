@@ -88,29 +88,23 @@ impl Machine {
     /// script.
     pub(crate) async fn open(destination: Option<&str>, ssh: &SshFlags) -> Result<Machine> {
         let shell = Shell::new(destination, ssh)?;
-        let read = |path: &str| format!("[ ! -e {path} ] || cat {path}");
+        let print_if_exists = |path: &str| format!("[ ! -e {path} ] || cat {path}");
 
-        // Each command prints one answer, which is empty for "no" or "none". The order is that of
-        // the pattern below.
-        let questions = [
-            read(&format!("{AGENT_CERTIFICATE_DIR}/{CLUSTER_ID_FILE}")),
-            read(AGENT_CONFIG),
-            read(SCHEDULER_CONFIG),
+        // Each command prints nothing for "no" or "none".
+        let commands = [
+            print_if_exists(&format!("{AGENT_CERTIFICATE_DIR}/{CLUSTER_ID_FILE}")),
+            print_if_exists(AGENT_CONFIG),
+            print_if_exists(SCHEDULER_CONFIG),
             "echo \"$ssh_connection\"".into(),
             "ip -o -4 address 2>/dev/null || true".into(),
             "[ ! -d /run/systemd/system ] || echo yes".into(),
+            // Prints the agent's path only if `clusterctl` is installed too.
             "! command -v clusterctl >/dev/null || command -v dray-node-agent || true".into(),
             "dpkg --print-architecture 2>/dev/null || true".into(),
         ];
-
-        // A NUL byte precedes each answer. Whatever comes before the first is from a login script.
-        let script: String =
-            questions.iter().map(|question| format!("printf '\\0'; {question}\n")).collect();
-        let output = shell.run(&script, b"").await?;
-        let answers: Vec<&str> = output.split('\0').skip(1).map(str::trim).collect();
-
-        let [cluster, node, scheduler, connection, addresses, systemd, installed, architecture] =
-            answers[..]
+        let outputs = shell.run_each(&commands).await?;
+        let [cluster, node, scheduler, connection, addresses, systemd, agent_path, architecture] =
+            &outputs[..]
         else {
             bail!("unexpected output from {shell}");
         };
@@ -120,14 +114,14 @@ impl Machine {
             connection.split(' ').nth(2).and_then(|address| address.parse::<Ipv4Addr>().ok());
 
         Ok(Machine {
-            cluster: if cluster.is_empty() { None } else { Some(cluster.into()) },
+            cluster: if cluster.is_empty() { None } else { Some(cluster.clone()) },
             node: parse_config(node, AGENT_CONFIG, &shell)?,
             scheduler: parse_config(scheduler, SCHEDULER_CONFIG, &shell)?,
             ssh_address: ssh_address.filter(|address| !address.is_loopback()),
-            addresses: addresses.into(),
+            addresses: addresses.clone(),
             has_systemd: !systemd.is_empty(),
-            is_installed: !installed.is_empty(),
-            architecture: architecture.into(),
+            is_installed: !agent_path.is_empty(),
+            architecture: architecture.clone(),
             shell,
         })
     }
@@ -158,8 +152,8 @@ impl Machine {
             .contains("has volumes"))
     }
 
-    /// Fails if the machine is a node of any cluster but this one.
-    pub(crate) fn check_cluster(&self, cluster: Option<&str>) -> Result<()> {
+    /// Fails if the machine is a node of a cluster, unless that has the ID `cluster`.
+    pub(crate) fn check_in_no_cluster_except(&self, cluster: Option<&str>) -> Result<()> {
         let other = match (&self.cluster, &self.node) {
             (Some(own), _) if Some(own.as_str()) != cluster => format!("cluster {own}"),
             (None, Some(_)) => format!("a cluster: it has {AGENT_CONFIG}"),
@@ -173,7 +167,11 @@ impl Machine {
     }
 
     /// Installs Dray unless the machine has it, and checks a machine that has yet to join.
-    pub(crate) async fn prepare(&self, flags: &InstallFlags, out: &mut Printer) -> Result<()> {
+    pub(crate) async fn install_and_check(
+        &self,
+        flags: &InstallFlags,
+        out: &mut Printer,
+    ) -> Result<()> {
         ensure!(self.has_systemd, "{self} doesn't run systemd, which Dray needs");
         if !self.is_installed {
             let dir =
@@ -187,7 +185,8 @@ impl Machine {
             step(out, format!("installing the packages on {self}"), self.install(&dir)).await?;
         }
 
-        if flags.skip_checks || self.node.is_some() {
+        let has_joined = self.node.is_some();
+        if flags.skip_checks || has_joined {
             return Ok(());
         }
 

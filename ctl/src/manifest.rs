@@ -48,15 +48,18 @@ pub(crate) fn load(
     connection: &Connection,
 ) -> Result<Manifests, ManifestProblems> {
     let (sources, mut problems) = source::read(files);
-    let mut manifests = Manifests::default();
-    let (compose_files, sources): (Vec<_>, Vec<_>) =
+    let (compose_files, manifest_files): (Vec<_>, Vec<_>) =
         sources.into_iter().partition(|source| dray_compose::is_compose(&source.text));
-    for source in sources {
-        problems.extend(manifests.add(&Arc::new(source)));
-    }
 
+    // Each step keeps what is valid and returns its problems, so that all are reported together.
+    let mut manifests = Manifests::default();
+    for file in manifest_files {
+        problems.extend(manifests.add(&Arc::new(file)));
+    }
     problems.extend(manifests.add_project(compose_files, compose, connection.namespace.as_deref()));
-    problems.extend(manifests.all.iter_mut().flat_map(|manifest| manifest.qualify(connection)));
+    for manifest in &mut manifests.all {
+        problems.extend(manifest.qualify(connection));
+    }
     problems.extend(duplicates(&manifests.all));
 
     if manifests.all.is_empty() && problems.is_empty() {

@@ -29,7 +29,7 @@ pub(crate) async fn finish_adding(
     let voters =
         with_timeout(&client, "waiting for the scheduler to catch up", out, promoted).await?;
     out.line(format_args!("scheduler/{id} added; {}", fault_tolerance(voters)))?;
-    update_contexts(&cluster_status::best_status(&client).await?.1, connection, out)
+    update_contexts(&cluster_status::best_status(&client).await?, connection, out)
 }
 
 /// Adds the addresses of all schedulers to the contexts.
@@ -50,7 +50,7 @@ fn add_addresses(servers: &mut Vec<String>, schedulers: &[SchedulerStatus]) {
 async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyhow::Result<usize> {
     let mut waiting = Spinner::new(out);
     loop {
-        let status = cluster_status::best_status(client).await?.1;
+        let status = cluster_status::best_status(client).await?;
         anyhow::ensure!(
             !status.removed_schedulers.contains(&id),
             "scheduler/{id} was removed meanwhile"
@@ -89,19 +89,16 @@ pub(crate) async fn request_removal(
 }
 
 /// Removes scheduler `id` from the cluster, and its address from the contexts.
-pub(crate) async fn remove(
+pub(crate) async fn remove_scheduler(
     id: u64,
     dry_run: bool,
     connection: &Connection,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let client = connection.client()?;
-    let (leaving, staying): (Vec<_>, Vec<_>) = cluster_status::best_status(&client)
-        .await?
-        .1
-        .schedulers
-        .into_iter()
-        .partition(|scheduler| scheduler.id == id);
+    let schedulers = cluster_status::best_status(&client).await?.schedulers;
+    let (leaving, staying): (Vec<_>, Vec<_>) =
+        schedulers.into_iter().partition(|scheduler| scheduler.id == id);
 
     let voters = request_removal(id, dry_run, &client).await?;
     out.line(format_args!(
@@ -117,11 +114,9 @@ pub(crate) async fn remove(
     // A context that loses an address gets those of all remaining schedulers, so that it is never
     // left without one.
     edit_contexts(connection, out, |servers| {
-        if servers
-            .extract_if(.., |server| leaving.iter().any(|scheduler| scheduler.address == *server))
-            .count()
-            > 0
-        {
+        let count_before = servers.len();
+        servers.retain(|server| leaving.iter().all(|scheduler| scheduler.address != *server));
+        if servers.len() < count_before {
             add_addresses(servers, &staying);
         }
     })
@@ -142,19 +137,20 @@ fn edit_contexts(
     out: &mut Printer,
     edit: impl Fn(&mut Vec<String>),
 ) -> anyhow::Result<()> {
-    let mut servers = connection.server.clone();
+    let old_servers = &connection.server;
+    let mut servers = old_servers.clone();
     edit(&mut servers);
-    if connection.server.is_empty() || servers == connection.server {
+    if old_servers.is_empty() || servers == *old_servers {
         return Ok(());
     }
 
     let mut config = ClientConfig::load()?;
     let mut edited = Vec::new();
-    for (name, context) in
-        config.contexts.iter_mut().filter(|(_, context)| context.servers == connection.server)
-    {
-        context.servers.clone_from(&servers);
-        edited.push(name.clone());
+    for (name, context) in &mut config.contexts {
+        if context.servers == *old_servers {
+            context.servers.clone_from(&servers);
+            edited.push(name.clone());
+        }
     }
 
     if !edited.is_empty() {

@@ -154,7 +154,7 @@ impl Printer {
     /// Prints a labeled message to stderr, escaping control characters because the text may come
     /// from a container image or another process.
     fn labelled(&mut self, label: &str, text: &str) {
-        let text = escape::printable(text, "\n\t");
+        let text = escape::printable_except(text, "\n\t");
         self.note(format_args!("{label} {text}"));
     }
 

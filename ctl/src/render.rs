@@ -19,25 +19,35 @@ use crate::output::{self, Format, PrintOptions, Printer, Scope};
 const NAME_COLUMNS: [&str; 4] = ["WORKLOAD", "TASK", "USED BY", "BASE"];
 
 impl Printer {
-    /// Prints API objects in the given format. If `single` is set, JSON and YAML print a lone
-    /// object without the `kind: List` wrapper.
+    /// Prints API objects in the given format. JSON and YAML print a lone object without the
+    /// `kind: List` wrapper.
     pub(crate) fn objects(
         &mut self,
         objects: &[Object],
         style: PrintOptions<'_>,
-        single: bool,
     ) -> anyhow::Result<()> {
         match (style.format, objects) {
-            (Format::Table | Format::Wide, _) => self.bytes(table(objects, style).as_bytes())?,
-            (Format::Data(encoding), [object]) if single => {
-                self.data(encoding, &encoding.adapt(object.json()))?
+            (Format::Data(encoding), [object]) => {
+                self.data(encoding, &encoding.adapt(object.json()))
             }
-            (Format::Data(encoding), _) => {
+            _ => self.object_list(objects, style),
+        }
+    }
+
+    /// Prints API objects in the given format. JSON and YAML print a `kind: List`, even of one.
+    pub(crate) fn object_list(
+        &mut self,
+        objects: &[Object],
+        style: PrintOptions<'_>,
+    ) -> anyhow::Result<()> {
+        match style.format {
+            Format::Table | Format::Wide => self.bytes(table(objects, style).as_bytes())?,
+            Format::Data(encoding) => {
                 let list: view::List =
                     objects.iter().map(|object| encoding.adapt(object.json())).collect();
                 self.data(encoding, &list)?;
             }
-            (Format::Name, _) => {
+            Format::Name => {
                 for object in objects {
                     self.line(format_args!("{}", reference(object, style.scope)))?;
                 }

@@ -32,7 +32,8 @@ impl Drop for RawMode {
 pub(crate) fn read_hidden() -> io::Result<String> {
     const CTRL_C: u8 = 3;
     const CTRL_D: u8 = 4;
-    const ERASE: [u8; 2] = [8, 127];
+    const BACKSPACE: u8 = 8;
+    const DELETE: u8 = 127;
 
     let _raw = RawMode::enter()?;
     let mut line = Vec::new();
@@ -40,15 +41,22 @@ pub(crate) fn read_hidden() -> io::Result<String> {
         match key? {
             b'\r' | b'\n' => return String::from_utf8(line).map_err(io::Error::other),
             CTRL_C | CTRL_D => break,
-            // Erase all bytes of a multi-byte UTF-8 character.
-            key if ERASE.contains(&key) => {
-                while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {}
-            }
+            BACKSPACE | DELETE => pop_utf8_char(&mut line),
             key => line.push(key),
         }
     }
 
     Err(io::ErrorKind::Interrupted.into())
+}
+
+/// Removes the last character of UTF-8 text, which may have several bytes.
+fn pop_utf8_char(text: &mut Vec<u8>) {
+    while let Some(byte) = text.pop() {
+        let is_continuation = byte & 0b1100_0000 == 0b1000_0000;
+        if !is_continuation {
+            break;
+        }
+    }
 }
 
 /// Returns the terminal size as rows and columns.

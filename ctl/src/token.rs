@@ -71,16 +71,12 @@ pub(crate) async fn context_of(
     client: &Client,
     servers: &[String],
 ) -> anyhow::Result<ClientConfig> {
-    let mut servers = servers.to_vec();
-    if servers.is_empty() {
-        servers.extend(
-            cluster_status::status(client)
-                .await?
-                .schedulers
-                .into_iter()
-                .map(|scheduler| scheduler.address),
-        );
-    }
+    let servers = if servers.is_empty() {
+        let schedulers = cluster_status::status(client).await?.schedulers;
+        schedulers.into_iter().map(|scheduler| scheduler.address).collect()
+    } else {
+        servers.to_vec()
+    };
 
     let roles = client.get::<User>(user).await?.spec.unwrap_or_default().roles;
     let context = ClusterContext {

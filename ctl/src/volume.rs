@@ -10,6 +10,7 @@ use crate::output::Printer;
 use crate::output::text::dry_suffix;
 use crate::wait::{WatchCache, with_timeout};
 
+/// Gives the volume `name` to a task, by renaming it to `to`.
 pub(crate) async fn attach(
     name: &str,
     to: &str,

@@ -64,21 +64,21 @@ impl<'a, T: Kind> WatchCache<'a, T> {
         // While the watch resends all objects, they collect in `incoming`. They replace `objects`
         // only when complete, so that the caller never sees a partial list.
         loop {
-            match (self.watch.next().await?, &mut self.incoming) {
-                (WatchEvent::Restarted, _) => self.incoming = Some(BTreeMap::new()),
-                (WatchEvent::Synced, incoming) => {
-                    if let Some(objects) = incoming.take() {
+            let event = self.watch.next().await?;
+            match event {
+                WatchEvent::Restarted => self.incoming = Some(BTreeMap::new()),
+                WatchEvent::Synced => {
+                    if let Some(objects) = self.incoming.take() {
                         self.objects = objects;
                     }
                 }
-                (WatchEvent::Updated(object), incoming) => {
-                    incoming
-                        .as_mut()
-                        .unwrap_or(&mut self.objects)
-                        .insert(object.name().to_owned(), object);
+                WatchEvent::Updated(object) => {
+                    let objects = self.incoming.as_mut().unwrap_or(&mut self.objects);
+                    objects.insert(object.name().to_owned(), object);
                 }
-                (WatchEvent::Removed(object), incoming) => {
-                    incoming.as_mut().unwrap_or(&mut self.objects).remove(object.name());
+                WatchEvent::Removed(object) => {
+                    let objects = self.incoming.as_mut().unwrap_or(&mut self.objects);
+                    objects.remove(object.name());
                 }
             }
 

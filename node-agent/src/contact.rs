@@ -84,6 +84,11 @@ impl LeaderContact {
         Some(lease.expiry_ms(task_lease_ms))
     }
 
+    /// Whether the node's own lease is valid. A task's lease may last longer.
+    pub(crate) fn is_node_lease_valid(&self) -> bool {
+        self.is_valid(0)
+    }
+
     pub(crate) fn is_valid(&self, task_lease_ms: u64) -> bool {
         self.current().expiry_ms(task_lease_ms) > boot_ms()
     }

@@ -25,7 +25,7 @@ pub(crate) use containers::{
 pub(crate) use counters::{Links, continue_totals, read_totals};
 pub(crate) use demand::TaskDemand;
 pub(crate) use dump::{criu_logs, dump_dir, dump_free_bytes, recreate_dir, remove_dump};
-pub(crate) use generation::{first_generation, next_generation};
+pub(crate) use generation::{first_generation, write_new_generation_ids};
 pub(crate) use headroom::{restore_cpu_limits, restore_limits};
 pub(crate) use io_limits::{UnlimitedIo, lift_io_limits, restore_io_limits};
 pub(crate) use logs::{log_dir, log_trees, previous_log_dir};

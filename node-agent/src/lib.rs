@@ -151,17 +151,21 @@ async fn serve(config: Config) -> Result<()> {
     let target = MigrationTarget::new(&lifecycle, &checkpoints, &transfers);
     announce_start(&machine, &node);
 
+    // These futures, like the others below, only start to run in `loops`.
     let secret_updates = lifecycle.secrets.clone().run_updater();
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
+
     let action_context =
         ActionContext { lifecycle, source, target, probe_locks: ProbeLocks::default() };
+    // This adopts the containers that are already on the node.
     let actor = NodeActor::restore(action_context.clone(), channels).await?;
     checkpoint::scan_store(&checkpoints).await?;
 
     let volumes = VolumeService::new(&machine, &node);
-    let (usage, samples) = (watch::Sender::default(), usage::RecentSamples::default());
+    let usage_histories = watch::Sender::default();
+    let samples = usage::RecentSamples::default();
     let usage_sampler =
-        usage::run_sampler(machine.clone(), node.clone(), usage.clone(), samples.clone());
+        usage::run_sampler(machine.clone(), node.clone(), usage_histories.clone(), samples.clone());
 
     let session = leader::SessionContext {
         machine: machine.clone(),
@@ -190,7 +194,7 @@ async fn serve(config: Config) -> Result<()> {
         sent_signals: Default::default(),
     };
     let conditions = NodeConditions::new(&agent.machine, &agent.node, &catalog, &agent.contact);
-    let report_sources = report_sources(&actor, &agent, (&transfers, &conditions), usage);
+    let report_sources = report_sources(&actor, &agent, &transfers, &conditions, usage_histories);
 
     // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and
     // the agent exits. Unlike `select!`, this polls only the future that was woken.
@@ -236,7 +240,8 @@ fn announce_start(machine: &Machine, node: &NodeHandle) {
 fn report_sources(
     actor: &NodeActor,
     agent: &AgentService,
-    (transfers, conditions): (&Transfers, &NodeConditions),
+    transfers: &Transfers,
+    conditions: &NodeConditions,
     usage: watch::Sender<UsageHistories>,
 ) -> ReportSources {
     ReportSources {

@@ -32,12 +32,12 @@ use dray_migration::criu::Criu;
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
 use dray_model::ids::InstanceId;
-use dray_model::node::NodeInfo;
+use dray_model::node::{Capabilities, NodeInfo};
 use dray_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
 use dray_pki::tls::Credentials;
 use dray_runtime::{CgroupRoot, CgroupVersion, Runtime};
 use limits::NodeLimits;
-use node_info::about;
+use node_info::describe_node;
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use serde::{Deserialize, Serialize};
 pub(crate) use shares::{Shares, mounted_share, share_seen_by, watch_shares};
@@ -94,50 +94,26 @@ impl Machine {
         // Refuse a data directory of another format or machine before using it.
         format::ensure_supported(&config.data_dir)?;
         hardware::ensure_same_machine(&config.data_dir, "/sys".as_ref())?;
-        let dir = |name: &str| config.data_dir.join(name);
         let run_dir = config.run_dir.join("containers");
-        searchable_dir(&config.run_dir)?;
-        searchable_dir(&run_dir)?;
-        private_dir(&dir("previous"))?;
-        private_dir(&dir("volumes"))?;
+        create_dirs(&config, &run_dir)?;
 
-        // An incoming container's shim already has its own mount namespace when its volumes are
-        // mounted, so the mounts must propagate.
-        share_mounts(&dir("volumes"))?;
-        let (criu, version) = criu::find(&config.data_dir).unzip();
-        let cgroups = CgroupRoot::discover(&config.cgroup)
-            .context("failed to discover the cgroup hierarchies")?;
-        cgroups.ensure().context("failed to create the agent's cgroup")?;
-
-        if let Err(error) = cgroups.cgroup().confine_devices() {
-            tracing::warn!(
-                "failed to restrict device access by cgroup; only the containers' mounts restrict \
-                 it now: {:#}",
-                anyhow!(error)
-            );
-        }
-
+        let (criu, criu_version) = criu::find(&config.data_dir).unzip();
+        let cgroups = open_cgroups(&config)?;
         ids::ensure_unchanged(&config)?;
         let limits = NodeLimits::from_config(&config)?;
-        // Describe the node, and add the capabilities that depend on its network.
-        let mut about = about(&config, &limits, &version.unwrap_or_default(), layout(&cgroups))?;
-        let is_encrypted = config.encryption == Encryption::Wireguard;
-        about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
-        about.capabilities.addresses = dray_network::machine_addresses().await?;
 
-        if is_encrypted {
-            let encrypted = ensure_encryption(config.underlay_ip, config.vxlan.port).await;
-            about.capabilities.public_key =
-                encrypted.context("failed to set up WireGuard encryption between nodes")?;
-        }
+        // The version is empty if the node has no CRIU.
+        let criu_version = criu_version.unwrap_or_default();
+        let mut about = describe_node(&config, &limits, &criu_version, cgroup_layout(&cgroups))?;
+        add_network_capabilities(&config, &mut about.capabilities).await?;
 
         let machine = Machine(Arc::new(Facilities {
             about,
             shares: watch::Sender::new(Shares::read(&config)),
             credentials: Credentials::load(&config.tls)?,
-            runtime: Runtime::new(dir("containers"), run_dir)?,
+            runtime: Runtime::new(config.data_dir.join("containers"), run_dir)?,
             cgroups,
-            images: ImageStore::open(dir("images"))
+            images: ImageStore::open(config.data_dir.join("images"))
                 .context("failed to open the image store")?
                 .with_reserve(limits.reserve.bytes),
             limits,
@@ -172,7 +148,7 @@ impl Machine {
         };
 
         let set_up = || async {
-            ids::check(self.config.first_id, addressing.cidr)?;
+            ids::check_id_ranges(self.config.first_id, addressing.cidr)?;
             anyhow::Ok((addressing, NodeNetwork::ensure(spec).await?))
         };
 
@@ -245,6 +221,49 @@ impl Machine {
     }
 }
 
+fn create_dirs(config: &Config, containers_run_dir: &Path) -> Result<()> {
+    searchable_dir(&config.run_dir)?;
+    searchable_dir(containers_run_dir)?;
+    private_dir(&config.data_dir.join("previous"))?;
+
+    let volumes_dir = config.data_dir.join("volumes");
+    private_dir(&volumes_dir)?;
+    // An incoming container's shim already has its own mount namespace when its volumes are
+    // mounted, so the mounts must propagate.
+    share_mounts(&volumes_dir)
+}
+
+/// Creates the parent cgroup of all containers, and restricts its access to devices if possible.
+fn open_cgroups(config: &Config) -> Result<CgroupRoot> {
+    let cgroups = CgroupRoot::discover(&config.cgroup)
+        .context("failed to discover the cgroup hierarchies")?;
+    cgroups.ensure().context("failed to create the agent's cgroup")?;
+
+    if let Err(error) = cgroups.cgroup().confine_devices() {
+        tracing::warn!(
+            "failed to restrict device access by cgroup; only the containers' mounts restrict it \
+             now: {:#}",
+            anyhow!(error)
+        );
+    }
+    Ok(cgroups)
+}
+
+/// Fills in the node's MTU and addresses. If it uses encryption, sets up WireGuard and fills in the
+/// public key.
+async fn add_network_capabilities(config: &Config, capabilities: &mut Capabilities) -> Result<()> {
+    let is_encrypted = config.encryption == Encryption::Wireguard;
+    capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
+    capabilities.addresses = dray_network::machine_addresses().await?;
+
+    if is_encrypted {
+        capabilities.public_key = ensure_encryption(config.underlay_ip, config.vxlan.port)
+            .await
+            .context("failed to set up WireGuard encryption between nodes")?;
+    }
+    Ok(())
+}
+
 /// Runs blocking work on tokio's blocking thread pool, so that it doesn't stall the async workers.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
@@ -291,7 +310,7 @@ fn share_mounts(dir: &Path) -> Result<()> {
 }
 
 /// The machine's cgroup layout: `v1`, `v2` or `hybrid`.
-fn layout(cgroups: &CgroupRoot) -> &'static str {
+fn cgroup_layout(cgroups: &CgroupRoot) -> &'static str {
     let versions = cgroups.cgroup().hierarchies.iter().map(|hierarchy| hierarchy.version);
     let (v1, v2): (Vec<_>, Vec<_>) = versions.partition(|version| *version == CgroupVersion::V1);
     match (v1.is_empty(), v2.is_empty()) {

@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use crate::handle::{IncomingMigration, NodeChannels, NodeMessage, publish};
+use crate::handle::{IncomingMigration, NodeChannels, NodeHandle, NodeMessage, publish};
 use crate::instance::thaw_all;
 use crate::lifecycle;
 use crate::machine::{Machine, blocking};
@@ -48,7 +48,7 @@ const ASSIGNMENT_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct NodeActor {
     machine: Machine,
-    parts: ActionContext,
+    context: ActionContext,
     store: Arc<StateStore>,
     channels: NodeChannels,
     state: PersistedState,
@@ -66,8 +66,11 @@ pub(crate) struct NodeActor {
 impl NodeActor {
     /// Loads the node's persisted assignment (desired state) and adopts the containers left by a
     /// previous agent process.
-    pub(crate) async fn restore(parts: ActionContext, channels: NodeChannels) -> Result<NodeActor> {
-        let machine = parts.lifecycle.machine.clone();
+    pub(crate) async fn restore(
+        context: ActionContext,
+        channels: NodeChannels,
+    ) -> Result<NodeActor> {
+        let machine = context.lifecycle.machine.clone();
         let store = StateStore::open(&machine.config)?;
         let state = store.read()?;
         if let Some(addressing) = state.membership.place {
@@ -75,23 +78,11 @@ impl NodeActor {
         }
 
         channels.assignment.send_replace(state.assignment.clone());
-        // Undo what a previous agent may have left behind if it died during a transfer.
-        if let Err(error) = machine.blocking(thaw_all).await {
-            tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
-        }
-
-        if let Err(error) = machine.blocking(|_| Ok(dray_volume::remove_stale_traces()?)).await {
-            tracing::warn!(
-                "failed to remove the ftrace instances that an earlier agent used to track volume \
-                 writes: {error:#}"
-            );
-        }
-
-        crate::instance::reset_priorities(&machine, &parts.lifecycle.node);
-        let observed = adopt::adopt(&parts, &state.assignment).await?;
+        undo_interrupted_transfers(&machine, &context.lifecycle.node).await;
+        let observed = adopt::adopt(&context, &state.assignment).await?;
         Ok(NodeActor {
             machine,
-            parts,
+            context,
             store: Arc::new(store),
             channels,
             state,
@@ -148,7 +139,7 @@ impl NodeActor {
                 self.persist().await;
                 self.machine.join(place).await?;
             }
-            NodeMessage::Assigned(assignment) => self.accept(assignment).await,
+            NodeMessage::Assigned(assignment) => self.accept_assignment(assignment).await,
             NodeMessage::LeaseRenewed => self.renew_leases(),
             NodeMessage::ContainersChanged(id) => self.observe_containers(&id),
             NodeMessage::ShimResolved(id) => self.reinspect(id).await,
@@ -159,7 +150,7 @@ impl NodeActor {
             }
             NodeMessage::Receive(migration, source, reply) => {
                 // The reply has no receiver if the source node has disconnected.
-                let _ = reply.send(self.receive(migration, &source));
+                let _ = reply.send(self.authorize_migration(migration, &source));
             }
         }
 
@@ -180,13 +171,13 @@ impl NodeActor {
     }
 
     /// Accepts a new assignment (this node's desired state), persisting it before acting on it.
-    async fn accept(&mut self, assignment: Arc<Assignment>) {
+    async fn accept_assignment(&mut self, assignment: Arc<Assignment>) {
         let adjusted = instances_to_resize(&self.state.assignment, &assignment, &self.observed);
         self.state.assignment = assignment;
         self.persist().await;
         self.channels.assignment.send_replace(self.state.assignment.clone());
         for id in adjusted {
-            tokio::spawn(lifecycle::resize(self.parts.lifecycle.clone(), id));
+            tokio::spawn(lifecycle::resize(self.context.lifecycle.clone(), id));
         }
     }
 
@@ -196,7 +187,7 @@ impl NodeActor {
         let persisted = self.store.clone();
         let state = self.state.clone();
         let written = blocking(move || persisted.write(&state)).await;
-        self.parts.lifecycle.contact.set_assignment_saved(written.is_ok());
+        self.context.lifecycle.contact.set_assignment_saved(written.is_ok());
         self.persist_retry_at_ms = written.is_err().then(|| unix_ms() + PERSIST_RETRY_MS);
         if let Err(error) = written {
             tracing::warn!("failed to persist the assignment; retrying: {error:#}");
@@ -211,7 +202,7 @@ impl NodeActor {
             .get(&id)
             .is_some_and(|have| have.stage == InstanceStage::Unresponsive)
         {
-            let found = adopt::inspect(&self.parts, &id, &self.state.assignment).await;
+            let found = adopt::inspect(&self.context, &id, &self.state.assignment).await;
             self.observed.instances.insert(id, found);
         }
     }
@@ -222,7 +213,7 @@ impl NodeActor {
         let now_ms = unix_ms();
         // An assignment loaded from disk has generation zero.
         let plan = match self.state.assignment.generation {
-            0 if self.parts.lifecycle.contact.is_valid(0) => {
+            0 if self.context.lifecycle.contact.is_node_lease_valid() => {
                 reconcile_restarts(&self.state.assignment, &self.observed, now_ms)
             }
             0 => ReconcilePlan::default(),
@@ -253,11 +244,15 @@ impl NodeActor {
         let cancel = CancellationToken::new();
         self.cancels.insert(id.clone(), cancel.clone());
 
-        tokio::spawn(perform::perform(self.parts.clone(), id, action, cancel).instrument(span));
+        tokio::spawn(perform::perform(self.context.clone(), id, action, cancel).instrument(span));
     }
 
     /// Authorizes a source node to send a task, if this node is prepared for the migration.
-    fn receive(&mut self, migration: MigrationId, source: &NodeName) -> Option<IncomingMigration> {
+    fn authorize_migration(
+        &mut self,
+        migration: MigrationId,
+        source: &NodeName,
+    ) -> Option<IncomingMigration> {
         let (id, assigned) =
             waiting_instance(&self.state.assignment, &self.observed, migration, source)?;
         self.observed.observe(&id, InstanceEvent::Receiving, unix_ms());
@@ -274,7 +269,7 @@ impl NodeActor {
             let id = task.instance();
             let runs = self.observed.instances.contains_key(&id);
             if runs && task.on_node_loss.is_leased() {
-                let expires_ms = self.parts.lifecycle.contact.current().expiry_ms(task.lease_ms);
+                let expires_ms = self.context.lifecycle.contact.current().expiry_ms(task.lease_ms);
                 leases.push((id, expires_ms));
             }
         }
@@ -286,6 +281,22 @@ impl NodeActor {
             }
         });
     }
+}
+
+/// Undoes what a previous agent may have left behind if it died during a transfer.
+async fn undo_interrupted_transfers(machine: &Machine, node: &NodeHandle) {
+    if let Err(error) = machine.blocking(thaw_all).await {
+        tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
+    }
+
+    if let Err(error) = machine.blocking(|_| Ok(dray_volume::remove_stale_traces()?)).await {
+        tracing::warn!(
+            "failed to remove the ftrace instances that an earlier agent used to track volume \
+             writes: {error:#}"
+        );
+    }
+
+    crate::instance::reset_priorities(machine, node);
 }
 
 /// Syncs the node's accepted assignments to disk. Runs separately, because the

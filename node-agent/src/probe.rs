@@ -131,7 +131,7 @@ pub(crate) async fn init_container_health(
     member: &InstanceContainer,
     own: &TaskAssignment,
 ) -> HealthStatus {
-    let probes = probes(machine, own).await.unwrap_or_default();
+    let probes = container_probes(machine, own).await.unwrap_or_default();
     // The processes in a checkpoint have had their hook.
     let results = ProbeResults {
         post_start: own.restore.as_ref().map(|_| Ok(())),
@@ -147,10 +147,9 @@ pub(crate) async fn until_ready(
     member: &InstanceContainer,
     container_task: &TaskAssignment,
 ) -> Result<()> {
-    let probes = ContainerProbes {
-        ready: probes(&prober.machine, container_task).await?.ready,
-        ..ContainerProbes::default()
-    };
+    // Only the readiness probe decides, not the liveness probe or the `postStart` hook.
+    let ready = container_probes(&prober.machine, container_task).await?.ready;
+    let probes = ContainerProbes { ready, ..ContainerProbes::default() };
     let Some(probe) = &probes.ready else { return Ok(()) };
 
     let mut results = ProbeResults::new(unix_ms());
@@ -194,7 +193,7 @@ fn record_result(
 
 /// A container's probes from its manifest. The readiness probe defaults to the image's
 /// `HEALTHCHECK`.
-async fn probes(machine: &Machine, task: &TaskAssignment) -> Result<ContainerProbes> {
+async fn container_probes(machine: &Machine, task: &TaskAssignment) -> Result<ContainerProbes> {
     let container = task.template.container();
     let mut image_probe = None;
     if container.healthcheck.is_none()
@@ -237,35 +236,37 @@ async fn probe_task(prober: &Prober, id: &InstanceId) -> Result<()> {
 
 /// Runs a container's `postStart` hook, then probes the container periodically and reports health
 /// changes to the node actor. Returns if it has no probes, or has finished.
+/// `container_task` is the task with its template reduced to this one container.
 async fn probe_container(
     prober: &Prober,
-    id: &InstanceContainer,
-    task: TaskAssignment,
+    member: &InstanceContainer,
+    container_task: TaskAssignment,
 ) -> Result<()> {
-    let probes = probes(&prober.machine, &task).await?;
-    let restarts_alone =
-        !id.is_main() && fails_alone(&task.template.restart, task.template.container());
-    // Continue from the results of an earlier agent or node. Without any, assume good health.
-    let stored = load_health(&prober.machine, id);
-    let mut results =
-        stored.map_or_else(|| ProbeResults::resume(unix_ms()), |stored| stored.results);
+    let Prober { machine, node, locks, .. } = prober;
+    let template = &container_task.template;
+    let probes = container_probes(machine, &container_task).await?;
+    // Whether a failed probe restarts only this container, instead of the whole task.
+    let restarts_alone = !member.is_main() && fails_alone(&template.restart, template.container());
 
     let report = async |results: &ProbeResults| {
-        let status = record_result(
-            &prober.machine,
-            id,
-            &HealthRecord::new(results, &probes, restarts_alone),
-        );
-        prober.node.send_event(&id.instance, InstanceEvent::HealthChanged(status)).await;
+        let task_health =
+            record_result(machine, member, &HealthRecord::new(results, &probes, restarts_alone));
+        node.send_event(&member.instance, InstanceEvent::HealthChanged(task_health)).await;
+    };
+
+    // Continue from the results of an earlier agent or node. Without any, assume good health.
+    let mut results = match load_health(machine, member) {
+        Some(stored) => stored.results,
+        None => ProbeResults::resume(unix_ms()),
     };
 
     // The hook runs unless a result shows that it has completed.
     if results.post_start.is_none()
         && let Some(hook) = &probes.post_start
     {
-        results.post_start =
-            Some(hooks::run_post_start(&prober.machine, &prober.locks, (id, &task), hook).await);
-        if id.finished(&prober.machine).is_some() {
+        let result = hooks::run_post_start(machine, locks, (member, &container_task), hook).await;
+        results.post_start = Some(result);
+        if member.finished(machine).is_some() {
             return Ok(());
         }
         // The probes' start period begins after the hook.
@@ -273,36 +274,46 @@ async fn probe_container(
         report(&results).await;
     }
 
-    let schedule = |kind| {
-        let probe = probes.get(kind)?.clone();
-        let at = Instant::now() + initial_delay(&id.instance, &results, kind, &probe);
-        Some(ScheduledProbe { at, kind, probe })
-    };
-    let mut scheduled: Vec<_> =
-        [ProbeKind::Readiness, ProbeKind::Liveness].into_iter().filter_map(schedule).collect();
-
-    loop {
-        let Some(due) = scheduled.iter_mut().min_by_key(|due| due.at) else { return Ok(()) };
-        sleep_until(due.at).await;
+    let mut scheduled = schedule_first_probes(&member.instance, &probes, &results);
+    while let Some(next) = scheduled.iter_mut().min_by_key(|probe| probe.at) {
+        sleep_until(next.at).await;
         let started_at = Instant::now();
         // A frozen container gives no result.
-        let Some(result) = probe_once(prober, id, &task, &due.probe).await else {
-            due.at = started_at + FROZEN_RETRY_DELAY;
+        let Some(result) = probe_once(prober, member, &container_task, &next.probe).await else {
+            next.at = started_at + FROZEN_RETRY_DELAY;
             continue;
         };
 
         // A probe that failed because the sidecar has exited must not be recorded.
-        if id.finished(&prober.machine).is_some() {
+        if member.finished(machine).is_some() {
             return Ok(());
         }
 
         let before = results.clone();
-        results.record(due.kind, &due.probe, result, unix_ms());
-        due.at = started_at + results.next_interval(due.kind, &due.probe, unix_ms());
+        results.record(next.kind, &next.probe, result, unix_ms());
+        next.at = started_at + results.next_interval(next.kind, &next.probe, unix_ms());
         if results != before {
             report(&results).await;
         }
     }
+
+    Ok(())
+}
+
+/// Schedules the first run of a container's readiness and liveness probes, if it has them.
+fn schedule_first_probes(
+    id: &InstanceId,
+    probes: &ContainerProbes,
+    results: &ProbeResults,
+) -> Vec<ScheduledProbe> {
+    let mut scheduled = Vec::new();
+    for kind in [ProbeKind::Readiness, ProbeKind::Liveness] {
+        if let Some(probe) = probes.get(kind) {
+            let at = Instant::now() + initial_delay(id, results, kind, probe);
+            scheduled.push(ScheduledProbe { at, kind, probe: probe.clone() });
+        }
+    }
+    scheduled
 }
 
 /// Delay before a container's first probe. Containers that have already passed a probe get a
@@ -324,6 +335,7 @@ async fn probe_once(
     task: &TaskAssignment,
     probe: &Probe,
 ) -> Option<Result<(), ProbeFailure>> {
+    // The guard keeps a migration from starting during the probe.
     let guard = prober.locks.lock(&id.instance).await;
     let permit = prober.permits.acquire(task.task.namespace()).await?;
     if check::is_frozen(&prober.machine, id) {
@@ -345,6 +357,10 @@ async fn probe_once(
         }
     };
     let result = result.unwrap_or_else(|_| Err(check::timed_out(&probe.check, probe.timeout)));
-    let was_frozen_meanwhile = result.is_err() && check::is_frozen(&prober.machine, id);
-    (!was_frozen_meanwhile).then_some(result)
+
+    // A failure says nothing if the container was frozen during the probe.
+    if result.is_err() && check::is_frozen(&prober.machine, id) {
+        return None;
+    }
+    Some(result)
 }

@@ -29,7 +29,7 @@ mod volumes;
 mod warm_up;
 
 use budget::MemoryBudget;
-pub(crate) use fetch::fetch;
+pub(crate) use fetch::spawn_postcopy_fetch;
 pub(crate) use filesystems::{mounts_to_take, why_devices_change};
 pub(crate) use from_checkpoint::restore_checkpoint;
 pub(crate) use memory_stream::receive as receive_memory_stream;

@@ -17,6 +17,8 @@ mod preflight;
 mod selected;
 mod threads;
 
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -316,24 +318,13 @@ impl PeerService for AgentService {
         request: Request<ConnectionsRequest>,
     ) -> RpcResult<ListConnectionsResponse> {
         require_scheduler(&request)?;
-        let count = |machine: &Machine| {
-            let mut by_task = machine.network()?.count_nat_flows()?;
-            // Connections to a floating IP aren't tracked, so they can't be counted. If this node
-            // has just forwarded packets for one to another node, that counts as one connection.
-            by_task.extend(
-                machine
-                    .network()?
-                    .forwarded_floating_ips()?
-                    .into_iter()
-                    .map(|address| (address, 1)),
-            );
+        let counts = self.machine.blocking(count_connections).await.map_err(rpc::internal)?;
 
-            Ok(by_task)
-        };
-        let by_task = self.machine.blocking(count).await;
-        let by_task = by_task.map_err(rpc::internal)?.into_iter();
-        let items =
-            by_task.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
+        // The scheduler replaces each address with the name of its task.
+        let items = counts
+            .into_iter()
+            .map(|(address, count)| TaskConnections { task: address.to_string(), count })
+            .collect();
         Ok(Response::new(ListConnectionsResponse { items }))
     }
 
@@ -398,6 +389,19 @@ impl PeerService for AgentService {
         require_node(&request)?;
         Ok(Response::new(ContactResponse { silence_ms: self.contact.silence_ms() }))
     }
+}
+
+/// Counts the external connections that depend on this node, by task IP or floating IP.
+fn count_connections(machine: &Machine) -> Result<BTreeMap<Ipv4Addr, u32>> {
+    let network = machine.network()?;
+    let mut counts = network.count_nat_flows()?;
+
+    // Connections to a floating IP aren't tracked, so they can't be counted. If this node has just
+    // forwarded packets for one to another node, that counts as one connection.
+    for address in network.forwarded_floating_ips()? {
+        counts.insert(address, 1);
+    }
+    Ok(counts)
 }
 
 /// Looks up one of a task's containers on this node by name. An empty name selects the main

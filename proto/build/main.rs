@@ -22,6 +22,25 @@ const JSON_MESSAGES: [(&str, &str); 8] = [
     ("TransferProgress", "crate::messages"),
 ];
 
+/// The messages that get no derived `Debug`, because their secrets must never appear in logs.
+const MESSAGES_WITH_SECRETS: [&str; 15] = [
+    ".dray.v1.RegistrySettings",
+    ".dray.v1.Secret",
+    ".dray.v1.SecretValues",
+    ".dray.v1.ApplyRequest",
+    ".dray.v1.ApplyComposeRequest",
+    ".dray.v1.ComposeAttachment",
+    ".dray.v1.ComposeFile",
+    ".dray.v1.EnableIngressRequest",
+    ".dray.v1.CreateTokenResponse",
+    ".dray.v1.CreateJoinTokenResponse",
+    ".dray.v1.ClusterKeyFile",
+    ".dray.internal.v1.JoinTokenContents",
+    ".dray.internal.v1.JoinRequest",
+    ".dray.internal.v1.SchedulerSetup",
+    ".dray.internal.v1.UserCredential",
+];
+
 fn main() -> Result<()> {
     println!("cargo:rerun-if-changed=dray");
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
@@ -39,7 +58,11 @@ fn main() -> Result<()> {
     // Generate the Rust code, for both the public and the internal API.
     let all = protox::compile(public.iter().chain(&internal), ["."])?;
     std::fs::write(out.join("kinds.rs"), kinds_macro(&all))?;
+    generate_code(all)
+}
 
+/// Generates the Rust types of all messages, and the clients and servers of all services.
+fn generate_code(all: FileDescriptorSet) -> Result<()> {
     let mut config = prost_build::Config::new();
     for (name, module) in JSON_MESSAGES {
         config.extern_path(format!(".dray.internal.v1.{name}"), format!("{module}::{name}"));
@@ -54,24 +77,7 @@ fn main() -> Result<()> {
             ".dray.internal.v1.Renewal",
             "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
         )
-        // These hold secrets, which must never appear in logs.
-        .skip_debug([
-            ".dray.v1.RegistrySettings",
-            ".dray.v1.Secret",
-            ".dray.v1.SecretValues",
-            ".dray.v1.ApplyRequest",
-            ".dray.v1.ApplyComposeRequest",
-            ".dray.v1.ComposeAttachment",
-            ".dray.v1.ComposeFile",
-            ".dray.v1.EnableIngressRequest",
-            ".dray.v1.CreateTokenResponse",
-            ".dray.v1.CreateJoinTokenResponse",
-            ".dray.v1.ClusterKeyFile",
-            ".dray.internal.v1.JoinTokenContents",
-            ".dray.internal.v1.JoinRequest",
-            ".dray.internal.v1.SchedulerSetup",
-            ".dray.internal.v1.UserCredential",
-        ])
+        .skip_debug(MESSAGES_WITH_SECRETS)
         .compile_fds(all)?;
 
     Ok(())
@@ -91,10 +97,12 @@ fn kinds_macro(all: &FileDescriptorSet) -> String {
     let kinds = public().flat_map(|file| &file.service).filter_map(|service| {
         let kind = service.name().strip_suffix("Service")?;
         let plural = service.method.iter().find_map(|call| call.name().strip_prefix("Watch"))?;
-        let conditions_in = match (has_conditions(kind), has_conditions(&format!("{kind}Status"))) {
-            (true, _) => "object",
-            (false, true) => "status",
-            (false, false) => "none",
+        let conditions_in = if has_conditions(kind) {
+            "object"
+        } else if has_conditions(&format!("{kind}Status")) {
+            "status"
+        } else {
+            "none"
         };
 
         let snake_kind = kind.to_snake_case();

@@ -233,4 +233,12 @@ impl Api {
         });
         done.await.map_err(|_| Status::internal("failed to process the request"))
     }
+
+    /// Like [`Api::compute`], for work that may be long whatever the size of its input.
+    async fn compute_on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        self.compute(u64::MAX, work).await
+    }
 }

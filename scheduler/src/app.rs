@@ -54,80 +54,23 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let vault = Vault::load(&config.key_file)?;
     let credentials = trust::own_credentials(&config, &vault)?;
     let peers = Peers::new(credentials.clone(), raft_runtime.clone());
+
     // Start Raft, and check that this scheduler fits the others before it serves anything.
     let (handle, replica_failure) = start_replica(&config, peers.clone()).await?;
     let cluster = Cluster::new(handle, peers, &config, vault);
-    let renew_credentials = trust::renew_own(cluster.clone(), credentials.clone())?;
-    membership::check_start(&cluster, &config.data_dir).await?;
+    let renewal_loop = trust::start_renewing(cluster.clone(), credentials.clone())?;
+    membership::check_against_running_schedulers(&cluster, &config.data_dir).await?;
 
-    let sessions = SessionRegistry::new(config.timing.liveness());
     let stop = CancellationToken::new();
     // Also stops the servers if startup fails.
     let _stop_on_drop = stop.drop_guard_ref();
-    // Build the services, and start to listen.
-    let transfers = ProgressTracker::default();
-    let endpoints = EndpointsService::new(cluster.clone());
-    let agents = AgentChannels::new(credentials.clone());
-    let audit =
-        AuditLog::start(&config.data_dir).context("failed to start the audit log's thread")?;
-    let api = Api::new(
-        cluster.clone(),
-        credentials.clone(),
-        transfers.clone(),
-        audit.clone(),
-        config.backup_dirs.clone(),
-    );
-    let pull = api.clone().puller();
-
-    let services = Services {
-        api: api.clone(),
-        cluster: cluster.clone(),
-        sessions: sessions.clone(),
-        transfers: transfers.clone(),
-        endpoints: endpoints.clone(),
-        metrics: exporter(&cluster, &credentials, &config).router(),
-        credentials,
-        audit,
-        health: HealthReporter::new(),
-    };
-    // The empty name stands for the whole server. `health::report` updates its status.
-    services.health.set_service_status("", ServingStatus::NotServing).await;
-
+    let services = build_services(&config, &cluster, credentials).await?;
     let mut tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stop.clone())?);
     let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stop.clone())?);
-    // Start the background loops and the controllers.
+
     let mut background = JoinSet::new();
-    background.spawn(transfers::follow_leader(cluster.clone(), transfers.clone()));
-    background.spawn(notifier::run(cluster.clone(), sessions.clone()));
-    background.spawn(upgrade::run(cluster.clone(), sessions.clone()));
-    background.spawn(sessions.clone().observe_leaders(cluster.clone()));
-    background.spawn(cluster.clone().check_freshness());
-    background.spawn(renew_credentials);
-    background.spawn(trust::finish_rotations(cluster.clone()));
-    background.spawn(endpoints.run());
-    background.spawn(health::report(cluster.clone(), services.health.clone()));
-
-    background.spawn(
-        MaintenanceController {
-            cluster: cluster.clone(),
-            api: api.clone(),
-            agents: agents.clone(),
-        }
-        .run(),
-    );
-
-    background.spawn(Backups { cluster: cluster.clone(), api }.run());
-    background.spawn(IngressController { cluster: cluster.clone(), agents: agents.clone() }.run());
-    background.spawn(state_backup::run(
-        cluster.clone(),
-        config.state_backup.clone(),
-        config.data_dir.clone(),
-    ));
-
-    let planning = config.planning();
-    background.spawn(
-        Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run(),
-    );
+    spawn_loops(&mut background, &services, renewal_loop);
+    spawn_controllers(&mut background, &services, &config);
     tracing::info!(id = config.id, listen = %config.listen, "serving");
 
     // Serve until a signal arrives, the replica or the listener fails, or this scheduler is removed
@@ -135,7 +78,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let outcome = tokio::select! {
         outcome = wait_for_shutdown(replica_failure) => outcome,
         served = &mut tcp => return served?,
-        removed = membership::announce(&cluster) => Err(removed.into()),
+        removed = membership::announce_until_removed(&cluster) => Err(removed.into()),
     };
     if outcome.is_ok() {
         transfer_leadership(&cluster).await;
@@ -148,6 +91,89 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.abort_all();
 
     outcome
+}
+
+async fn build_services(
+    config: &Config,
+    cluster: &Cluster,
+    credentials: Credentials,
+) -> Result<Services> {
+    let sessions = SessionRegistry::new(config.timing.liveness());
+    let transfers = ProgressTracker::default();
+    let endpoints = EndpointsService::new(cluster.clone());
+    let audit =
+        AuditLog::start(&config.data_dir).context("failed to start the audit log's thread")?;
+    let api = Api::new(
+        cluster.clone(),
+        credentials.clone(),
+        transfers.clone(),
+        audit.clone(),
+        config.backup_dirs.clone(),
+    );
+
+    let services = Services {
+        api,
+        cluster: cluster.clone(),
+        sessions,
+        transfers,
+        endpoints,
+        metrics: exporter(cluster, &credentials, config).router(),
+        credentials,
+        audit,
+        health: HealthReporter::new(),
+    };
+    // The empty name stands for the whole server. `health::report` updates its status.
+    services.health.set_service_status("", ServingStatus::NotServing).await;
+
+    Ok(services)
+}
+
+/// Starts the loops that keep this scheduler's services and credentials up to date.
+fn spawn_loops(
+    background: &mut JoinSet<()>,
+    services: &Services,
+    renewal_loop: impl Future<Output = ()> + Send + 'static,
+) {
+    let Services { cluster, sessions, transfers, endpoints, .. } = services;
+    background.spawn(transfers::follow_leader(cluster.clone(), transfers.clone()));
+    background.spawn(notifier::run(cluster.clone(), sessions.clone()));
+    background.spawn(upgrade::run(cluster.clone(), sessions.clone()));
+    background.spawn(sessions.clone().observe_leaders(cluster.clone()));
+    background.spawn(cluster.clone().check_freshness());
+    background.spawn(renewal_loop);
+    background.spawn(trust::finish_rotations(cluster.clone()));
+    background.spawn(endpoints.clone().run());
+    background.spawn(health::report(cluster.clone(), services.health.clone()));
+}
+
+/// Starts the controllers, which act only while this scheduler leads, and its own state backups.
+fn spawn_controllers(background: &mut JoinSet<()>, services: &Services, config: &Config) {
+    let Services { cluster, api, .. } = services;
+    let agents = AgentChannels::new(services.credentials.clone());
+
+    let maintenance = MaintenanceController {
+        cluster: cluster.clone(),
+        api: api.clone(),
+        agents: agents.clone(),
+    };
+    background.spawn(maintenance.run());
+    background.spawn(Backups { cluster: cluster.clone(), api: api.clone() }.run());
+    background.spawn(IngressController { cluster: cluster.clone(), agents: agents.clone() }.run());
+    background.spawn(state_backup::run(
+        cluster.clone(),
+        config.state_backup.clone(),
+        config.data_dir.clone(),
+    ));
+
+    let leader = Leader {
+        cluster: cluster.clone(),
+        sessions: services.sessions.clone(),
+        transfers: services.transfers.clone(),
+        agents,
+        planning: config.planning(),
+        pull: api.clone().puller(),
+    };
+    background.spawn(leader.run());
 }
 
 fn exporter(cluster: &Cluster, credentials: &Credentials, config: &Config) -> Exporter {

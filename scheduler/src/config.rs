@@ -178,10 +178,13 @@ impl Timing {
             ),
             (self.snapshot_entries >= 100, "snapshot_entries: must be at least 100"),
         ];
-        match rules.iter().find(|(fine, _)| !fine) {
-            Some((_, problem)) => Err(format!("timing.{problem}")),
-            None => Ok(()),
+
+        for (is_met, problem) in rules {
+            if !is_met {
+                return Err(format!("timing.{problem}"));
+            }
         }
+        Ok(())
     }
 }
 
@@ -253,35 +256,41 @@ impl Config {
                 .collect::<Result<_, _>>()?,
             cluster_version_max: max_cluster_version(file.cluster_version_max)?,
         };
-        config.timing.check()?;
-        config.migrations.check()?;
+        config.check()?;
 
-        if config.id == 0 {
+        Ok(config)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        self.timing.check()?;
+        self.migrations.check()?;
+
+        if self.id == 0 {
             return Err("id: must be at least 1".into());
         }
 
         // A node's certificate is renewed at a heartbeat, once a third of its lifetime has passed.
-        let lifetime_min = Duration::from_millis(config.timing.heartbeat_ms.saturating_mul(3));
+        let lifetime_min = Duration::from_millis(self.timing.heartbeat_ms.saturating_mul(3));
         let lifetime_max = Duration::from_millis(CERTIFICATE_LIFETIME_MAX_MS);
-        if !(lifetime_min..=lifetime_max).contains(&config.certificate_lifetime) {
+        if !(lifetime_min..=lifetime_max).contains(&self.certificate_lifetime) {
             return Err(
                 "certificate_lifetime: must be between three times timing.heartbeat_ms and 30 days"
                     .into(),
             );
         }
 
-        if config.state_backup.interval < Duration::from_secs(1) {
+        if self.state_backup.interval < Duration::from_secs(1) {
             return Err("state_backup.interval: must be at least 1s".into());
         }
 
-        if config.advertise.ip().is_unspecified() {
+        if self.advertise.ip().is_unspecified() {
             return Err(format!(
                 "advertise: must be an address that others can reach, not {}",
-                config.advertise
+                self.advertise
             ));
         }
 
-        Ok(config)
+        Ok(())
     }
 
     /// Returns the configuration for the reconciliation planner that runs on the Raft leader.

@@ -19,6 +19,7 @@ use tokio::sync::Mutex;
 use crate::cluster::Cluster;
 use crate::cluster::state_backup;
 use crate::config::StateBackup;
+use crate::raft::host::RaftStatus;
 
 /// Starts the paths of all routes.
 pub const PATH: &str = "/metrics";
@@ -58,6 +59,22 @@ impl Exporter {
         let raft = self.cluster.handle();
         let status = raft.status();
         raft.instruments().clone().add_to(&mut scrape);
+        self.add_raft(&mut scrape, state, status);
+        self.add_backups(&mut scrape);
+
+        // Only one scheduler describes the cluster, so that sums are right.
+        if status.is_leader {
+            let now_ms = raft.now_ms(state);
+            let usage = self.cluster.with_metrics(|_, metrics, _| {
+                state.nodes().keys().map(|node| metrics.total(node, now_ms)).collect()
+            });
+            cluster::add(&mut scrape, state, usage, now_ms);
+        }
+
+        scrape.into_text()
+    }
+
+    fn add_raft(&self, scrape: &mut Scrape, state: &State, status: RaftStatus) {
         scrape.add("dray_raft_is_leader", "Whether this scheduler is the leader", status.is_leader);
 
         scrape.add(
@@ -67,10 +84,11 @@ impl Exporter {
         );
 
         scrape.add("dray_raft_term", "The Raft term, which each election increments", status.term);
+        let (_term, last_index) = self.cluster.handle().last_entry();
         scrape.add(
             "dray_raft_last_index",
             "Index of the last entry in this scheduler's log",
-            raft.last_entry().1,
+            last_index,
         );
 
         scrape.add("dray_raft_applied_index", "Index of the last applied entry", state.applied());
@@ -85,18 +103,6 @@ impl Exporter {
             "Whether the cluster refuses changes",
             state.identity().is_on_hold(),
         );
-
-        self.add_backups(&mut scrape);
-        // Only one scheduler describes the cluster, so that sums are right.
-        if status.is_leader {
-            let now_ms = raft.now_ms(state);
-            let usage = self.cluster.with_metrics(|_, metrics, _| {
-                state.nodes().keys().map(|node| metrics.total(node, now_ms)).collect()
-            });
-            cluster::add(&mut scrape, state, usage, now_ms);
-        }
-
-        scrape.into_text()
     }
 
     fn add_backups(&self, scrape: &mut Scrape) {

@@ -84,33 +84,20 @@ impl Services {
         let listener =
             listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let accepting = self.credentials.clone().accept(listener, queues);
+
         let mut builder = self.user_routes();
-
-        let cluster = || self.cluster.clone();
-        let transfers = || self.transfers.clone();
-        let sessions = SessionService {
-            cluster: cluster(),
-            sessions: self.sessions.clone(),
-            transfers: transfers(),
-            relays: Default::default(),
-        };
-        builder.add_service(InterceptedService::new(sessions, nodes_only));
-        builder.add_service(
-            RaftService { cluster: cluster(), transfers: transfers(), audit: self.audit.clone() }
-                .server(),
-        );
-        builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
-
+        self.add_internal_routes(&mut builder);
         let router = self.router(builder);
-        let to_schedulers =
+
+        let serving_schedulers =
             raft_runtime.spawn(serve_accepted(from_schedulers, router.clone(), stop.clone()));
-        let to_others = serve_accepted(from_others, router, stop);
+        let serving_others = serve_accepted(from_others, router, stop);
         Ok(async move {
             tokio::select! {
-                () = to_others => {}
+                () = serving_others => {}
                 () = accepting => bail!("the listener on {listen} has failed"),
             }
-            to_schedulers.await.context("failed to serve connections from other schedulers")
+            serving_schedulers.await.context("failed to serve connections from other schedulers")
         })
     }
 
@@ -150,6 +137,25 @@ impl Services {
         self.api.add_to(&mut builder);
 
         builder
+    }
+
+    /// Adds the gRPC services for nodes and for other schedulers.
+    fn add_internal_routes(&self, builder: &mut RoutesBuilder) {
+        let sessions = SessionService {
+            cluster: self.cluster.clone(),
+            sessions: self.sessions.clone(),
+            transfers: self.transfers.clone(),
+            relays: Default::default(),
+        };
+        let raft = RaftService {
+            cluster: self.cluster.clone(),
+            transfers: self.transfers.clone(),
+            audit: self.audit.clone(),
+        };
+
+        builder.add_service(InterceptedService::new(sessions, nodes_only));
+        builder.add_service(raft.server());
+        builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
     }
 
     fn router(&self, grpc: RoutesBuilder) -> Router {

@@ -37,13 +37,13 @@ pub(crate) struct ClusterSettings {
 pub(crate) fn config(
     layout: &Layout,
     member: Member,
-    choices: &ClusterSettings,
+    settings: &ClusterSettings,
     clusterctl: &Path,
 ) -> Option<String> {
     match member.role {
-        Role::Scheduler => Some(scheduler(layout, member, choices)),
-        Role::Node => Some(agent(layout, member, choices, clusterctl)),
-        Role::Client => (choices.hollow > 0).then(|| hollow(layout, choices.hollow)),
+        Role::Scheduler => Some(scheduler(layout, member, settings)),
+        Role::Node => Some(agent(layout, member, settings, clusterctl)),
+        Role::Client => (settings.hollow > 0).then(|| hollow(layout, settings.hollow)),
     }
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn config(
 /// tests.
 fn hollow(layout: &Layout, count: u32) -> String {
     let schedulers = schedulers(layout);
-    let key_file = path(&layout.cluster_key());
+    let key_file = quoted_path(&layout.cluster_key());
     format!("schedulers = {schedulers}\nkey_file = {key_file}\ncount = {count}\n")
 }
 
@@ -60,17 +60,17 @@ fn schedulers(layout: &Layout) -> String {
     format!("[{}]", (1..=layout.schedulers).map(listen).collect::<Vec<_>>().join(", "))
 }
 
-fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
-    let top = entries([
+fn scheduler(layout: &Layout, member: Member, settings: &ClusterSettings) -> String {
+    let top = toml_lines([
         ("id", member.number.to_string()),
-        ("key_file", path(&layout.key_file(member))),
-        ("data_dir", path(&layout.data_dir(member))),
+        ("key_file", quoted_path(&layout.key_file(member))),
+        ("data_dir", quoted_path(&layout.data_dir(member))),
         ("listen", quoted(member.listen())),
-        ("unix_socket", path(&layout.socket(member))),
+        ("unix_socket", quoted_path(&layout.socket(member))),
         ("cluster_cidr", quoted(CLUSTER_CIDR)),
-        ("backup_dirs", format!("[{}]", path(&layout.dir.join("backups")))),
+        ("backup_dirs", format!("[{}]", quoted_path(&layout.dir.join("backups")))),
     ]);
-    format!("{top}\n[timing]\n{}", entries(choices.timing.clone()))
+    format!("{top}\n[timing]\n{}", toml_lines(settings.timing.clone()))
 }
 
 /// Returns the schedulers' `timing` settings for a new local cluster: the user's overrides, plus a
@@ -81,33 +81,50 @@ pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)
         .iter()
         .any(|(key, _)| ["heartbeat_ms", "lease_ms", "loss_ms"].contains(&key.as_str()));
     let slow = [("heartbeat_ms", 5_000), ("lease_ms", 30_000), ("loss_ms", 45_000)];
-    let slow = slow.into_iter().filter(|_| hollow > 0 && !has_own);
-    slow.map(|(key, value)| (key.to_owned(), value)).chain(chosen.iter().cloned()).collect()
+
+    let mut timing = Vec::new();
+    if hollow > 0 && !has_own {
+        timing.extend(slow.map(|(key, value)| (key.to_owned(), value)));
+    }
+    timing.extend_from_slice(chosen);
+    timing
 }
 
 /// Renders the configuration file of the node agent on `member`.
-fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl: &Path) -> String {
-    let top_level = entries([
+fn agent(layout: &Layout, member: Member, settings: &ClusterSettings, clusterctl: &Path) -> String {
+    let top_level = toml_lines([
         ("name", quoted(member)),
-        ("data_dir", path(&layout.data_dir(member))),
+        ("data_dir", quoted_path(&layout.data_dir(member))),
         ("run_dir", quoted(RUN_DIR)),
         ("boot_id_file", quoted(crate::layout::BOOT_ID_FILE)),
-        ("hand_over_mounts", (!choices.copies_files).to_string()),
+        ("hand_over_mounts", (!settings.copies_files).to_string()),
         ("listen", quoted(member.listen())),
         ("underlay_ip", quoted(member.underlay())),
         ("schedulers", schedulers(layout)),
-        ("cgroup", quoted(format!("{}/{member}", choices.cgroup))),
+        ("cgroup", quoted(format!("{}/{member}", settings.cgroup))),
     ]);
 
-    let labels = choices.labels.iter().filter(|(node, _, _)| *node == member.number);
-    let labels = entries(labels.map(|(_, key, value)| (quoted(key), quoted(value))));
-    let capacity = entries([("cpu", quoted(&choices.cpu)), ("memory", quoted(&choices.memory))]);
+    let own_labels = settings.labels.iter().filter(|(node, _, _)| *node == member.number);
+    let labels = toml_lines(own_labels.map(|(_, key, value)| (quoted(key), quoted(value))));
+    let capacity =
+        toml_lines([("cpu", quoted(&settings.cpu)), ("memory", quoted(&settings.memory))]);
 
+    let maintenance = maintenance(layout, member, clusterctl);
+    let tls = tls(layout, member);
+
+    format!(
+        "{top_level}\n[maintenance]\n{maintenance}\n[tls]\n{tls}\n[labels]\n{labels}\n[capacity]\n\
+         {capacity}"
+    )
+}
+
+/// Renders the `maintenance` section of a node agent's configuration. The default commands would
+/// upgrade and reboot the host, so they are replaced.
+fn maintenance(layout: &Layout, member: Member, clusterctl: &Path) -> String {
     let shell_quote =
         |path: &Path| shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned();
 
-    // The default maintenance commands would upgrade and reboot the host, so they are replaced. The
-    // reboot command drains the node first, as `dray-drain.service` does on a real machine.
+    // The reboot command drains the node first, as `dray-drain.service` does on a real machine.
     let agent = clusterctl.with_file_name("dray-node-agent");
     let drain =
         format!("{} --config {} --drain", shell_quote(&agent), shell_quote(&layout.config(member)));
@@ -116,30 +133,27 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
         shell_quote(clusterctl),
         shell_quote(&layout.dir)
     );
-    let maintenance = entries([
+
+    toml_lines([
         ("reboot_command", quoted(format!("{drain}; {reboot}"))),
         ("upgrade_command", quoted("echo a local node has no packages of its own")),
         ("allow_commands", true.to_string()),
-    ]);
-
-    format!(
-        "{top_level}\n[maintenance]\n{maintenance}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n\
-         {capacity}",
-        tls(layout, member)
-    )
+    ])
 }
 
 fn tls(layout: &Layout, member: Member) -> String {
     let dir = layout.member_dir(member).join("tls");
-    entries(["ca", "cert", "key"].map(|name| (name, path(&dir.join(format!("{name}.pem"))))))
+    toml_lines(
+        ["ca", "cert", "key"].map(|name| (name, quoted_path(&dir.join(format!("{name}.pem"))))),
+    )
 }
 
 /// Renders the `key = value` lines of a TOML table.
-fn entries(pairs: impl IntoIterator<Item = (impl Display, impl Display)>) -> String {
+fn toml_lines(pairs: impl IntoIterator<Item = (impl Display, impl Display)>) -> String {
     pairs.into_iter().map(|(key, value)| format!("{key} = {value}\n")).collect()
 }
 
-fn path(path: &Path) -> String {
+fn quoted_path(path: &Path) -> String {
     quoted(path.display())
 }
 
@@ -152,19 +166,19 @@ fn quoted(text: impl Display) -> String {
 mod tests {
     use super::*;
 
-    fn parse(member: Member, choices: &ClusterSettings) -> toml::Table {
+    fn parse(member: Member, settings: &ClusterSettings) -> toml::Table {
         let layout =
             Layout { dir: "/tmp/a \"b\"".into(), schedulers: 3, nodes: 2, colocated: false };
-        config(&layout, member, choices, Path::new("clusterctl")).unwrap().parse().unwrap()
+        config(&layout, member, settings, Path::new("clusterctl")).unwrap().parse().unwrap()
     }
 
     #[test]
     fn scheduler_config_has_address_and_timing() {
-        let choices = ClusterSettings {
+        let settings = ClusterSettings {
             timing: vec![("tick_ms".to_owned(), 20)],
             ..ClusterSettings::default()
         };
-        let table = parse(Member::scheduler(2), &choices);
+        let table = parse(Member::scheduler(2), &settings);
         assert_eq!(table["unix_socket"].as_str(), Some("/tmp/a \"b\"/scheduler-2/api.sock"));
         assert_eq!(table["listen"].as_str(), Some("10.77.0.2:7000"));
         assert_eq!(table["timing"]["tick_ms"].as_integer(), Some(20));
@@ -174,14 +188,14 @@ mod tests {
     #[test]
     fn agent_config_has_labels_and_capacity() {
         let label = |node: u8| (node, "example.com/zone".to_owned(), format!("z{node}"));
-        let choices = ClusterSettings {
+        let settings = ClusterSettings {
             labels: vec![label(1), label(2)],
             cpu: "2000m".to_owned(),
             memory: "4Gi".to_owned(),
             cgroup: "dray-local".to_owned(),
             ..ClusterSettings::default()
         };
-        let table = parse(Member::node(2), &choices);
+        let table = parse(Member::node(2), &settings);
         assert_eq!(table["name"].as_str(), Some("node-2"));
         assert_eq!(table["schedulers"].as_array().unwrap().len(), 3);
         assert_eq!(table["cgroup"].as_str(), Some("dray-local/node-2"));

@@ -55,36 +55,40 @@ struct HostResources {
 /// Fails at once if another command holds the cluster's lock. A failed cleanup step doesn't stop
 /// the others, and all failures are returned together, but no files are deleted after one.
 pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
-    let _lock = dir.exists().then(|| lock(dir)).transpose()?;
+    let _lock = if dir.exists() { Some(lock(dir)?) } else { None };
     let resources = HostResources::find(dir)?;
-    let mut failures = Vec::new();
+    let mut results = Vec::new();
 
     on_progress("processes".to_owned());
-    failures.extend(stop_recorded(&resources, retain).err());
+    results.push(stop_recorded_daemons(&resources, retain));
 
     // A killed agent may have left a volume frozen in its mount namespace, which would keep the
-    // loop device busy. Only the pins of mount namespaces are in `dir`.
-    let mount_pins = resources.pins.iter().filter(|pin| pin.starts_with(dir));
-    failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
-    failures.extend(kill_members(&resources).err());
-    failures.extend(cgroup::remove(&resources.cgroups).err());
+    // loop device busy. The pins of mount namespaces are in `dir`, unlike those of network ones.
+    for mount_pin in resources.pins.iter().filter(|pin| pin.starts_with(dir)) {
+        results.push(namespaces::thaw_volumes(mount_pin, dir));
+    }
+    results.push(kill_remaining_processes(&resources));
+    results.push(cgroup::remove(&resources.cgroups));
 
-    // Killed agents leave trace instances behind. They are idle and empty, so ignore errors such as
-    // a missing tracefs.
-    let _no_tracefs = dray_volume::remove_stale_traces();
+    // Killed agents leave tracefs instances behind. They are idle and empty, so errors such as a
+    // missing tracefs are ignored.
+    let _ = dray_volume::remove_stale_traces();
+
     on_progress("namespaces and mounts".to_owned());
-    failures.extend(remove_pins(&resources).err());
-    failures.extend(resources.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
+    results.push(remove_pins(&resources));
+    for subdirectory in &resources.dirs {
+        results.push(namespaces::unmount_below(subdirectory));
+    }
     dray_volume::LoopDevice::remove_unused();
 
     // Delete files only if everything was unmounted: a remaining mount may hold files that aren't
     // ours.
-    if failures.is_empty() {
+    if results.iter().all(Result::is_ok) {
         on_progress("files".to_owned());
-        failures.extend(remove_files(dir, &resources, retain).err());
+        results.push(remove_files(dir, &resources, retain));
     }
 
-    combine_errors(failures)
+    combine_errors(results.into_iter().filter_map(Result::err).collect())
 }
 
 /// Ends a node's processes, and removes its cgroups and namespaces.
@@ -96,9 +100,9 @@ pub(crate) fn power_off(record: &ClusterRecord, node: Member) -> Result<()> {
         cgroups: record.cgroups.iter().map(|dir| dir.join(node.to_string())).collect(),
         mark: None,
     };
-    stop_recorded(&resources, Retain::Nothing)?;
+    stop_recorded_daemons(&resources, Retain::Nothing)?;
     namespaces::thaw_volumes(&layout.mount_pin(node), &layout.dir)?;
-    kill_members(&resources)?;
+    kill_remaining_processes(&resources)?;
     cgroup::remove(&resources.cgroups)?;
 
     remove_pins(&resources)
@@ -118,8 +122,10 @@ impl HostResources {
 
         // Host-wide names are derived from the directory's path, so they can be found even without
         // a record.
-        let record = ClusterRecord::load(dir).ok().flatten();
-        let record = record.map_or_else(|| ClusterRecord::without_members(dir), Ok)?;
+        let record = match ClusterRecord::load(dir) {
+            Ok(Some(record)) => record,
+            Ok(None) | Err(_) => ClusterRecord::without_members(dir)?,
+        };
 
         // A cluster in another directory may own these names, for example the one that `dir` was
         // copied from. Its resources must be left alone.
@@ -135,7 +141,7 @@ impl HostResources {
 
 /// Stops the local cluster's daemons that are recorded in a `process.json` file: gracefully if the
 /// cluster's data is kept, otherwise with SIGKILL.
-fn stop_recorded(resources: &HostResources, retain: Retain) -> Result<()> {
+fn stop_recorded_daemons(resources: &HostResources, retain: Retain) -> Result<()> {
     let records = resources.dirs.iter().map(|dir| dir.join("process.json"));
     let recorded: Vec<Process> = records.filter_map(|record| Process::load(&record)).collect();
     match retain {
@@ -147,7 +153,7 @@ fn stop_recorded(resources: &HostResources, retain: Retain) -> Result<()> {
 /// Kills all processes in the local cluster's namespaces: container shims, shells, and daemons
 /// whose PID wasn't recorded. Repeats until none is left, because a process may fork while being
 /// killed.
-fn kill_members(resources: &HostResources) -> Result<()> {
+fn kill_remaining_processes(resources: &HostResources) -> Result<()> {
     loop {
         let members = process::members_of(&resources.pins)?;
         if members.is_empty() {

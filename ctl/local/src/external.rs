@@ -28,9 +28,15 @@ use super::namespaces;
 use super::process::{self, Process};
 use crate::binaries::Binaries;
 
-/// The subdirectories of a local cluster's directory that hold the PID files (`process.json`) of
-/// pasta, which provides outbound networking, and of the port forwarder.
-pub(crate) const HELPER_DIRS: [&str; 2] = ["outside", "ports"];
+/// The subdirectory of a local cluster's directory that holds the PID file (`process.json`) of
+/// pasta, which provides outbound networking. pasta's log has the same name.
+const PASTA_DIR: &str = "outside";
+
+/// The subdirectory that holds the PID file of the port forwarder, and the name of its log.
+const PORT_FORWARDER_DIR: &str = "ports";
+
+/// The subdirectories of the helper processes, which run in the host's namespaces.
+pub(crate) const HELPER_DIRS: [&str; 2] = [PASTA_DIR, PORT_FORWARDER_DIR];
 
 /// The default gateway of a local cluster's simulated machines. It is in the network namespace of
 /// the bridge that connects them.
@@ -44,7 +50,7 @@ const RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects a local cluster to the host's network. Idempotent.
-pub(crate) async fn join(layout: &Layout, binaries: &Binaries) -> Result<()> {
+pub(crate) async fn connect_to_host(layout: &Layout, binaries: &Binaries) -> Result<()> {
     let fabric = namespaces::ensure_netns(&layout.fabric())?;
     start_pasta(layout, &fabric)?;
     fabric.run(enable_nat)??;
@@ -52,17 +58,17 @@ pub(crate) async fn join(layout: &Layout, binaries: &Binaries) -> Result<()> {
     let wire = VirtualSwitch::ensure(&fabric).await?;
     wire.ensure_address(Ipv4Net::new(GATEWAY, UNDERLAY_PREFIX)?).await?;
     for member in layout.members() {
-        join_member(layout, member).await?;
+        connect_member(layout, member).await?;
     }
 
     let dir = layout.dir.as_os_str();
     let arguments =
         ["local", "--dir"].map(OsStr::new).into_iter().chain([dir, OsStr::new("ports")]);
-    start(layout, HELPER_DIRS[1], &binaries.clusterctl, &arguments.collect::<Vec<_>>())
+    ensure_running(layout, PORT_FORWARDER_DIR, &binaries.clusterctl, &arguments.collect::<Vec<_>>())
 }
 
 /// Gives one machine its default route and its resolver.
-pub(crate) async fn join_member(layout: &Layout, member: Member) -> Result<()> {
+pub(crate) async fn connect_member(layout: &Layout, member: Member) -> Result<()> {
     Netlink::open_in(&NetNs::open(&layout.netns(member))?)?
         .add_default_route(GATEWAY, None)
         .await?;
@@ -73,7 +79,7 @@ pub(crate) async fn join_member(layout: &Layout, member: Member) -> Result<()> {
 }
 
 /// Starts a helper process in the host's namespaces, unless it is already running.
-fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> Result<()> {
+fn ensure_running(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> Result<()> {
     let dir = layout.dir.join(name);
     let record = dir.join("process.json");
     if Process::load(&record).is_some_and(Process::is_alive) {
@@ -91,28 +97,20 @@ fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
     let netns_path = layout.fabric();
     let resolver = RESOLVER.to_string();
 
-    // With `--foreground`, pasta doesn't daemonize, so the PID that `start` records stays valid.
-    // `--runas 0` keeps it running as root, and `--config-net` has it set up addresses and routes.
-    let options = [
-        "--foreground",
-        "--quiet",
-        "--runas",
-        "0",
-        "--config-net",
-        "--dns-forward",
-        &resolver,
-        "--netns",
-    ];
-    let arguments: Vec<&OsStr> =
-        options.iter().map(OsStr::new).chain([netns_path.as_os_str()]).collect();
-    start(layout, HELPER_DIRS[0], &find_pasta()?, &arguments)?;
+    let mut arguments: Vec<&OsStr> = Vec::new();
+    // pasta must not daemonize, or the PID that `ensure_running` records would be wrong.
+    arguments.extend(["--foreground", "--quiet"].map(OsStr::new));
+    // It keeps running as root, and sets up the namespace's addresses and routes.
+    arguments.extend(["--runas", "0", "--config-net"].map(OsStr::new));
+    arguments.extend([OsStr::new("--dns-forward"), OsStr::new(&resolver)]);
+    arguments.extend([OsStr::new("--netns"), netns_path.as_os_str()]);
+    ensure_running(layout, PASTA_DIR, &find_pasta()?, &arguments)?;
 
     let deadline = Instant::now() + LINK_TIMEOUT;
     while !fabric.run(has_default_route)? {
         ensure!(
             Instant::now() < deadline,
-            "timed out waiting for pasta to set up its interface; see logs/{}.log",
-            HELPER_DIRS[0]
+            "timed out waiting for pasta to set up its interface; see logs/{PASTA_DIR}.log"
         );
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -160,7 +158,7 @@ fn enable_nat() -> Result<()> {
 /// Mounts a replacement `resolv.conf` in the calling thread's mount namespace. The host's file may
 /// name a resolver on the host's loopback, which other network namespaces can't reach.
 fn replace_resolvers(layout: &Layout) -> Result<()> {
-    let file = layout.dir.join(HELPER_DIRS[0]).join("resolv.conf");
+    let file = layout.dir.join(PASTA_DIR).join("resolv.conf");
     fs::write(&file, format!("nameserver {RESOLVER}\n"))
         .with_context(|| format!("failed to write {}", file.display()))?;
 

@@ -93,25 +93,28 @@ pub(crate) async fn check_all(layout: &Layout) -> BTreeMap<Member, Health> {
 /// Waits until all schedulers and nodes of a local cluster are healthy. Fails if one of their
 /// daemons exits or the timeout expires. Calls `on_progress` with the names of those that aren't
 /// ready yet.
-pub(crate) async fn wait(
+pub(crate) async fn wait_until_healthy(
     layout: &Layout,
     timeout: Duration,
     on_progress: &mut dyn FnMut(String),
 ) -> Result<()> {
     let deadline = Instant::now() + timeout;
     loop {
-        let health = check_all(layout).await;
-        // An exited daemon will never become ready, so fail at once, with the end of its log.
-        let dead = health.iter().filter(|(_, health)| **health == Health::Dead);
-        for (member, _) in dead {
-            check_running(layout, *member)?;
+        let mut unready = Vec::new();
+        for (member, health) in check_all(layout).await {
+            // An exited daemon will never become ready, so fail at once, with the end of its log.
+            if health == Health::Dead {
+                fail_if_exited(layout, member)?;
+            }
+            if !health.is_healthy() {
+                unready.push(member.to_string());
+            }
         }
-
-        let unready = health.iter().filter(|(_, health)| !health.is_healthy());
-        let unready = unready.map(|(member, _)| member.to_string()).collect::<Vec<_>>().join(", ");
         if unready.is_empty() {
             return Ok(());
         }
+
+        let unready = unready.join(", ");
 
         if Instant::now() > deadline {
             let logs = layout.dir.join("logs");
@@ -123,25 +126,33 @@ pub(crate) async fn wait(
     }
 }
 
-/// Bootstraps the Raft cluster on the first scheduler, or has an earlier scheduler add a later one.
-pub(crate) async fn join(layout: &Layout, scheduler: Member) -> Result<()> {
+/// Makes a scheduler a member of the Raft cluster. The first scheduler bootstraps that cluster.
+pub(crate) async fn join_raft(layout: &Layout, scheduler: Member) -> Result<()> {
     wait_until_listening(layout, scheduler).await?;
-
     if scheduler.number == 1 {
-        let mut client = ClusterServiceClient::new(connect(&layout.socket(scheduler)).await?);
-        client
-            .bootstrap_cluster(BootstrapClusterRequest::default())
-            .await
-            .context("failed to bootstrap the cluster")?;
-        return Ok(());
+        bootstrap(&layout.socket(scheduler)).await
+    } else {
+        add_through_earlier_scheduler(layout, scheduler).await
     }
+}
 
+async fn bootstrap(socket: &Path) -> Result<()> {
+    let mut client = ClusterServiceClient::new(connect(socket).await?);
+    client
+        .bootstrap_cluster(BootstrapClusterRequest::default())
+        .await
+        .context("failed to bootstrap the cluster")?;
+    Ok(())
+}
+
+/// Asks the schedulers with lower numbers, in turn, to add `scheduler`. Any of them may still be
+/// starting, or may have been removed.
+async fn add_through_earlier_scheduler(layout: &Layout, scheduler: Member) -> Result<()> {
     let deadline = Instant::now() + START_TIMEOUT;
-    // Ask the earlier schedulers in turn, because some may be starting, or may have been removed.
     let mut earlier = (1..scheduler.number).map(Member::scheduler).cycle();
     loop {
-        let sponsor = earlier.next().unwrap_or(scheduler);
-        match add_scheduler(&layout.socket(sponsor), scheduler).await {
+        let asked = earlier.next().unwrap_or(scheduler);
+        match add_scheduler(&layout.socket(asked), scheduler).await {
             Ok(()) => return Ok(()),
             Err(error) if Instant::now() > deadline => {
                 return Err(error.context(format!("failed to add {scheduler}")));
@@ -162,7 +173,7 @@ async fn add_scheduler(socket: &Path, new: Member) -> Result<()> {
 pub(crate) async fn wait_until_listening(layout: &Layout, scheduler: Member) -> Result<()> {
     let deadline = Instant::now() + START_TIMEOUT;
     while let Err(error) = connect(&layout.socket(scheduler)).await {
-        check_running(layout, scheduler)?;
+        fail_if_exited(layout, scheduler)?;
         if Instant::now() > deadline {
             return Err(error.context(format!("timed out waiting for {scheduler} to start")));
         }
@@ -171,7 +182,7 @@ pub(crate) async fn wait_until_listening(layout: &Layout, scheduler: Member) -> 
     Ok(())
 }
 
-fn check_running(layout: &Layout, member: Member) -> Result<()> {
+fn fail_if_exited(layout: &Layout, member: Member) -> Result<()> {
     if member.has_process() && Process::of(layout, member).is_none() {
         let log = layout.log(member);
         bail!("{member} exited; last lines of {}:\n{}", log.display(), last_lines(&log));
@@ -293,7 +304,8 @@ mod tests {
             Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1, colocated: false };
         let health: Vec<Health> = check_all(&layout).await.into_values().collect();
         assert_eq!(health, [Health::Dead, Health::Dead, Health::None]);
-        let error = wait(&layout, Duration::from_secs(5), &mut |_| ()).await.unwrap_err();
+        let error =
+            wait_until_healthy(&layout, Duration::from_secs(5), &mut |_| ()).await.unwrap_err();
         assert!(error.to_string().starts_with("scheduler-1 exited"), "{error}");
     }
 

@@ -89,23 +89,24 @@ impl Cluster {
         on_progress: &mut dyn FnMut(String),
     ) -> Result<Self> {
         let dir = layout::resolve(dir)?;
-        let _lock = up::open_dir(&dir)?;
+        let _lock = up::create_and_lock_dir(&dir)?;
         let mut record = up::plan_cluster(&dir, ClusterRecord::open(&dir)?, options)?;
 
         // Record which schedulers the user has removed from the cluster, so that they aren't
         // started again.
-        let removed = health::check_all(&record.layout)
-            .await
-            .into_iter()
-            .filter(|(_, health)| *health == Health::Removed);
-        record.removed.extend(removed.map(|(member, _)| member.number));
+        for (member, health) in health::check_all(&record.layout).await {
+            if health == Health::Removed {
+                record.removed.insert(member.number);
+            }
+        }
+
         up::bring_up(&record, binaries, on_progress).await?;
 
-        // Add the new schedulers to the Raft cluster. Each join is persisted, so that no later `up`
-        // repeats it.
+        // Add the new schedulers to the Raft cluster. They join in the order of their numbers, and
+        // `joined` is the last one. Each join is persisted, so that no later `up` repeats it.
         while record.joined < record.layout.schedulers {
             record.joined += 1;
-            health::join(&record.layout, Member::scheduler(record.joined)).await?;
+            health::join_raft(&record.layout, Member::scheduler(record.joined)).await?;
             record.store()?;
         }
 
@@ -123,7 +124,7 @@ impl Cluster {
         timeout: Duration,
         on_progress: &mut dyn FnMut(String),
     ) -> Result<()> {
-        health::wait(self.layout(), timeout, on_progress).await?;
+        health::wait_until_healthy(self.layout(), timeout, on_progress).await?;
         cgroup::lower_cpu_weight(&self.record.cgroups)
     }
 

@@ -20,19 +20,22 @@ use crate::layout::record_file;
 
 /// Reserves a local cluster's network namespace and cgroup names on this host. Fails if a cluster
 /// in another directory owns them.
-pub(crate) fn claim(layout: &Layout) -> Result<()> {
+pub(crate) fn claim_host_names(layout: &Layout) -> Result<()> {
     let mark = layout.owner_mark();
     let marks_dir = mark.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(marks_dir)
         .with_context(|| format!("failed to create {}", marks_dir.display()))?;
 
     match symlink(&layout.dir, &mark) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        created => return created.with_context(|| format!("failed to create {}", mark.display())),
+        Ok(()) => Ok(()),
+        // That is fine if an earlier `up` of this cluster has claimed the names.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => check_no_other_owner(layout),
+        Err(error) => Err(error).with_context(|| format!("failed to create {}", mark.display())),
     }
+}
 
-    // The names are already claimed, which is fine if an earlier `up` of this cluster did that.
-    let owner = find_owner(layout)?.unwrap_or_else(|| layout.dir.clone());
+fn check_no_other_owner(layout: &Layout) -> Result<()> {
+    let Some(owner) = find_owner(layout)? else { return Ok(()) };
     ensure!(
         owner == layout.dir,
         "the namespace names for {} conflict with those of the local cluster in {other}; use \

@@ -27,12 +27,12 @@ pub(crate) async fn reboot(
         "only a node can be rebooted; use `local kill` and `local start` for {node}"
     );
 
-    // Outside of the host's mount namespace, this process runs on a node, as the agent's reboot
+    // If this process isn't in the host's mount namespace, it runs on a node, as the agent's reboot
     // command does. Powering that node off would kill it halfway.
-    if let Some(host) = host_mounts(layout)
-        && host.metadata()?.ino() != fs::metadata("/proc/self/ns/mnt")?.ino()
+    if let Some(host_namespace) = host_mount_namespace(layout)
+        && !is_own_mount_namespace(&host_namespace)?
     {
-        return start_on_host(layout, &host, node, binaries);
+        return start_reboot_on_host(layout, &host_namespace, node, binaries);
     }
 
     let _lock = state::lock(&layout.dir)?;
@@ -42,9 +42,9 @@ pub(crate) async fn reboot(
     down::power_off(record, node)?;
 
     // Power the node on again, in new namespaces.
-    up::connect(layout, node).await?;
+    up::connect_machine(layout, node).await?;
     if !record.choices.is_isolated {
-        external::join_member(layout, node).await?;
+        external::connect_member(layout, node).await?;
     }
 
     for member in layout.members_on(node) {
@@ -56,14 +56,24 @@ pub(crate) async fn reboot(
 
 /// Opens the mount namespace of the user who has created the cluster, which is also the
 /// schedulers'. It stays usable if the scheduler exits.
-fn host_mounts(layout: &Layout) -> Option<File> {
+fn host_mount_namespace(layout: &Layout) -> Option<File> {
     (1..=layout.schedulers)
         .filter_map(|number| Process::of(layout, Member::scheduler(number)))
         .find_map(|scheduler| File::open(format!("/proc/{}/ns/mnt", scheduler.pid)).ok())
 }
 
+/// Whether this process is in the mount namespace `namespace`, whose inode number identifies it.
+fn is_own_mount_namespace(namespace: &File) -> Result<bool> {
+    Ok(namespace.metadata()?.ino() == fs::metadata("/proc/self/ns/mnt")?.ino())
+}
+
 /// Starts `clusterctl local reboot` where the end of the node doesn't end it.
-fn start_on_host(layout: &Layout, mounts: &File, node: Member, binaries: &Binaries) -> Result<()> {
+fn start_reboot_on_host(
+    layout: &Layout,
+    mounts: &File,
+    node: Member,
+    binaries: &Binaries,
+) -> Result<()> {
     let name = node.to_string();
     let arguments: [&OsStr; 5] =
         ["local".as_ref(), "--dir".as_ref(), layout.dir.as_ref(), "reboot".as_ref(), name.as_ref()];

@@ -11,7 +11,7 @@ use super::layout::{Layout, Member};
 use super::namespaces;
 use super::process::{self, Process};
 use super::state::ClusterRecord;
-use super::up::{UpOptions, bring_up, open_dir, plan_cluster, start_member};
+use super::up::{UpOptions, bring_up, create_and_lock_dir, plan_cluster, start_member};
 use crate::binaries::Binaries;
 
 /// A test cluster in a temporary directory, torn down on drop.
@@ -45,7 +45,7 @@ impl Cluster {
     }
 
     async fn up_again(&self) {
-        let _held = open_dir(&self.layout().dir).unwrap();
+        let _held = create_and_lock_dir(&self.layout().dir).unwrap();
         bring_up(&self.record, &self.binaries, &mut |_| ()).await.unwrap();
     }
 
@@ -256,7 +256,7 @@ async fn name_collision_is_rejected_and_owner_untouched() {
     let processes = [Member::scheduler(1), Member::node(1)].map(|member| cluster.process(member));
     give(home, &other);
 
-    let held = open_dir(home).unwrap();
+    let held = create_and_lock_dir(home).unwrap();
     let refused = bring_up(&cluster.record, &cluster.binaries, &mut |_| ()).await.unwrap_err();
     drop(held);
     assert!(
@@ -337,7 +337,7 @@ fn down_ignores_directory_without_cluster() {
 #[test]
 fn down_fails_while_locked() {
     let dir = tempfile::tempdir().unwrap();
-    let _held = open_dir(dir.path()).unwrap();
+    let _held = create_and_lock_dir(dir.path()).unwrap();
     let refused = tear_down(dir.path(), Retain::Nothing, &mut |_| ()).unwrap_err();
     assert!(refused.to_string().contains("another `clusterctl local`"), "{refused}");
 }

@@ -64,8 +64,9 @@ pub(crate) fn plan_cluster(
 ) -> Result<ClusterRecord> {
     let Some(mut record) = existing else { return new_cluster(dir, options) };
     let Layout { schedulers, nodes, .. } = record.layout;
-    let wanted_size = (options.schedulers.unwrap_or(schedulers), options.nodes.unwrap_or(nodes));
-    if wanted_size.0 < schedulers || wanted_size.1 < nodes {
+    let wanted_schedulers = options.schedulers.unwrap_or(schedulers);
+    let wanted_nodes = options.nodes.unwrap_or(nodes);
+    if wanted_schedulers < schedulers || wanted_nodes < nodes {
         bail!(
             "cannot resize the cluster in {}: it has {schedulers} schedulers and {nodes} nodes, \
              and can only grow; remove it first with `clusterctl local down`",
@@ -87,7 +88,8 @@ pub(crate) fn plan_cluster(
         );
     }
 
-    (record.layout.schedulers, record.layout.nodes) = wanted_size;
+    record.layout.schedulers = wanted_schedulers;
+    record.layout.nodes = wanted_nodes;
     apply_options(&mut record.choices, options);
     Ok(record)
 }
@@ -105,21 +107,24 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
         nodes: options.nodes.unwrap_or(DEFAULT_NODES),
         colocated: options.colocated,
     };
-    let location = cgroup::locate(&layout.cgroup())?;
+    let parent_cgroup = cgroup::locate(&layout.cgroup())?;
 
-    let mut choices = ClusterSettings {
+    let mut settings = ClusterSettings {
         cpu: DEFAULT_NODE_CPU.to_owned(),
         memory: DEFAULT_NODE_MEMORY.to_owned(),
-        cgroup: location.configured,
+        cgroup: parent_cgroup.configured,
         ..ClusterSettings::default()
     };
-    apply_options(&mut choices, options);
-    choices.timing = config::timing(options.timing.as_deref().unwrap_or_default(), choices.hollow);
+    apply_options(&mut settings, options);
+
+    // `apply_options` leaves the timing alone, because only a new cluster may choose it.
+    let chosen_timing = options.timing.as_deref().unwrap_or_default();
+    settings.timing = config::timing(chosen_timing, settings.hollow);
 
     Ok(ClusterRecord {
         layout,
-        choices,
-        cgroups: location.dirs,
+        choices: settings,
+        cgroups: parent_cgroup.dirs,
         joined: 0,
         removed: BTreeSet::new(),
     })
@@ -143,28 +148,39 @@ pub(crate) async fn bring_up(
     on_progress: &mut dyn FnMut(String),
 ) -> Result<()> {
     let layout = &record.layout;
-    owner::claim(layout)?;
+    owner::claim_host_names(layout)?;
 
     // Persist the record before creating anything, so that `down` finds everything if a later step
     // fails.
     record.store()?;
+
     on_progress("generating certificates and configuration".to_owned());
     write_files(record, binaries)?;
-    on_progress("creating network namespaces and the underlay network".to_owned());
 
-    // A colocated scheduler shares the machine of a node, which is connected only once.
-    for member in layout.members().into_iter().filter(|member| layout.machine(*member) == *member) {
-        connect(layout, member).await?;
+    on_progress("creating network namespaces and the underlay network".to_owned());
+    for member in layout.members() {
+        // A colocated scheduler has no machine of its own: it shares that of a node.
+        let has_own_machine = layout.machine(member) == member;
+        if has_own_machine {
+            connect_machine(layout, member).await?;
+        }
     }
 
     // The cluster also works without access to the host's network, so a failure is only reported,
     // after the daemons have started.
-    let external_access =
-        if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
-    let is_removed =
-        |member: &Member| member.role == Role::Scheduler && record.removed.contains(&member.number);
-    for member in layout.members().into_iter().filter(|member| !is_removed(member)) {
-        if start_member(layout, member, binaries)?.is_some() {
+    let external_access = if record.choices.is_isolated {
+        Ok(())
+    } else {
+        external::connect_to_host(layout, binaries).await
+    };
+
+    for member in layout.members() {
+        if member.role == Role::Scheduler && record.removed.contains(&member.number) {
+            continue;
+        }
+
+        let started = start_member(layout, member, binaries)?;
+        if started.is_some() {
             on_progress(format!("started {member}"));
         }
     }
@@ -183,17 +199,20 @@ pub(crate) fn start_member(
     member: Member,
     binaries: &Binaries,
 ) -> Result<Option<Process>> {
-    let program = binaries.of(member.role);
+    let config = layout.config(member);
+    let is_running = Process::of(layout, member).is_some();
     // The client member has a daemon, and so a config file, only if the cluster has hollow nodes.
-    if Process::of(layout, member).is_some() || !layout.config(member).exists() {
+    if is_running || !config.exists() {
         return Ok(None);
     }
+
+    let program = binaries.of(member.role);
     ensure!(
         program.exists(),
         "{} not found; build it, or install it next to clusterctl",
         program.display()
     );
-    let config = layout.config(member);
+
     let log = layout.log(member);
     let arguments = [OsStr::new("--config"), config.as_os_str()];
 
@@ -203,7 +222,7 @@ pub(crate) fn start_member(
 }
 
 /// Creates the cluster's directory, readable only by root, and locks the cluster.
-pub(crate) fn open_dir(dir: &Path) -> Result<Flock<fs::File>> {
+pub(crate) fn create_and_lock_dir(dir: &Path) -> Result<Flock<fs::File>> {
     ensure!(
         !dir.starts_with("/run"),
         "invalid directory {}: must be outside of /run, because each node mounts its own /run",
@@ -233,20 +252,19 @@ fn write_files(record: &ClusterRecord, binaries: &Binaries) -> Result<()> {
 }
 
 /// Creates a machine's namespaces unless they exist, and connects it to the underlay network.
-pub(crate) async fn connect(layout: &Layout, member: Member) -> Result<()> {
-    let wire = VirtualSwitch::ensure(&namespaces::ensure_netns(&layout.fabric())?).await?;
-    let machine = namespaces::ensure_netns(&layout.netns(member))?;
+pub(crate) async fn connect_machine(layout: &Layout, member: Member) -> Result<()> {
+    let switch = VirtualSwitch::ensure(&namespaces::ensure_netns(&layout.fabric())?).await?;
+    let netns = namespaces::ensure_netns(&layout.netns(member))?;
+
     // The machine gets the address of each member on it, such as a colocated scheduler. Its own
     // address comes first, which makes that the primary one.
-    for resident in
-        [member].into_iter().chain(layout.members_on(member).filter(|guest| *guest != member))
-    {
-        wire.ensure_cable(
-            &member.to_string(),
-            &machine,
-            Ipv4Net::new(resident.underlay(), UNDERLAY_PREFIX)?,
-        )
-        .await?;
+    let mut addresses = vec![member.underlay()];
+    for colocated in layout.members_on(member).filter(|other| *other != member) {
+        addresses.push(colocated.underlay());
+    }
+    for address in addresses {
+        let with_prefix = Ipv4Net::new(address, UNDERLAY_PREFIX)?;
+        switch.ensure_cable(&member.to_string(), &netns, with_prefix).await?;
     }
 
     if member.role == Role::Node {
@@ -338,7 +356,7 @@ mod tests {
 
     #[test]
     fn rejects_directory_under_run() {
-        let error = open_dir(Path::new("/run/dray-local")).unwrap_err();
+        let error = create_and_lock_dir(Path::new("/run/dray-local")).unwrap_err();
         assert!(error.to_string().contains("outside of /run"), "{error}");
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use dray_api::Object;
-use dray_client::{Client, Selection};
+use dray_client::{CallError, Client, Selection};
 use dray_compose::{Attachment, Bundle, PROJECT_LABEL, Project};
 use dray_model::image::normalized;
 use dray_model::namespace::explicit;
@@ -57,7 +57,8 @@ pub(crate) enum BuildPolicy {
 /// `report` prints each result as it arrives.
 pub(super) async fn deploy(
     client: &Client,
-    (manifests, project): (&Manifests, &Project),
+    manifests: &Manifests,
+    project: &Project,
     options: DeployOptions,
     out: &mut Printer,
     report: impl Fn(&Applied, &mut Printer) -> anyhow::Result<()>,
@@ -69,14 +70,7 @@ pub(super) async fn deploy(
         out.warning(warning);
     }
 
-    // Several services may share an image, which is built only once.
-    let mut built = BTreeSet::new();
-    for image_build in &project.builds {
-        if built.insert(&image_build.image) {
-            let building = ensure_image(client, image_build, options.build, out);
-            building.await.with_context(|| image_build.location.to_string())?;
-        }
-    }
+    ensure_images(client, project, options.build, out).await?;
 
     // The scheduler generates the project's manifests from its files, so only the others are sent.
     let plain_manifests: Vec<&Manifest> =
@@ -88,44 +82,77 @@ pub(super) async fn deploy(
         documents: plain_manifests.iter().map(document).collect(),
         timeout: dray_proto::time::duration(client.wait_limit().unwrap_or(Duration::MAX)),
         validate_only: options.dry_run,
-        ..request_for(&manifests.bundle)
+        ..request_with_bundle(&manifests.bundle)
     };
 
     let start =
         async |channel| ComposeServiceClient::new(channel).apply_compose(request.clone()).await;
-    let follow = async |mut responses: Responses, out: &mut Printer| {
+    let follow = async |responses: Responses, out: &mut Printer| {
         let mut deployed = Deployed::default();
-        loop {
-            match responses.next(out).await {
-                Ok(Some(Message::Result(wire::ApplyResult { result: Some(result) }))) => {
-                    report(&result, out)?;
-                    deployed.results.push(result);
-                }
-                Ok(Some(Message::Orphan(name))) if options.prune => deployed.orphans.push(name),
-                Ok(Some(Message::Orphan(name))) => warn_about_orphan(&name, out),
-                Ok(Some(Message::Warning(text))) if !local_warnings.contains(&text) => {
-                    out.warning(text)
-                }
-                Ok(Some(Message::Note(text))) => out.note(text),
-                Ok(Some(_)) => {}
-                Ok(None) => return Ok(deployed),
-                // An error after the first result needs other wording: something was changed.
-                Err(error) if deployed.results.is_empty() => return Err(error.into()),
-                Err(error) => {
-                    return Err(late_error(request::locate(error.into(), &plain_manifests)));
-                }
+        let read =
+            read_responses(responses, &mut deployed, options, &local_warnings, out, &report).await;
+        match read {
+            Ok(()) => Ok(deployed),
+            // After the first result, something was changed, so a refusal needs other wording.
+            Err(error) if error.is::<CallError>() && !deployed.results.is_empty() => {
+                Err(as_partial_failure(request::locate_in_manifests(error, &plain_manifests)))
             }
+            Err(error) => Err(error),
         }
     };
 
-    request::call(client, start, out, follow)
+    request::call_and_follow(client, start, out, follow)
         .await
-        .map_err(|error| request::locate(error, &plain_manifests))
+        .map_err(|error| request::locate_in_manifests(error, &plain_manifests))
+}
+
+/// Builds a project's images, as far as `policy` requires. An image that several services share is
+/// built only once.
+async fn ensure_images(
+    client: &Client,
+    project: &Project,
+    policy: BuildPolicy,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let mut seen_images = BTreeSet::new();
+    for image_build in &project.builds {
+        let is_new = seen_images.insert(&image_build.image);
+        if is_new {
+            let building = ensure_image(client, image_build, policy, out);
+            building.await.with_context(|| image_build.location.to_string())?;
+        }
+    }
+    Ok(())
+}
+
+/// Prints the scheduler's messages until it has finished, and collects its results in `deployed`.
+async fn read_responses(
+    mut responses: Responses,
+    deployed: &mut Deployed,
+    options: DeployOptions,
+    printed_warnings: &[String],
+    out: &mut Printer,
+    report: &impl Fn(&Applied, &mut Printer) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    while let Some(message) = responses.next(out).await? {
+        match message {
+            Message::Result(wire::ApplyResult { result: Some(result) }) => {
+                report(&result, out)?;
+                deployed.results.push(result);
+            }
+            Message::Orphan(name) if options.prune => deployed.orphans.push(name),
+            Message::Orphan(name) => warn_about_orphan(&name, out),
+            Message::Warning(text) if !printed_warnings.contains(&text) => out.warning(text),
+            Message::Note(text) => out.note(text),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Returns a request with a bundle's Compose files, variables and options, and its attachments: the
 /// local files and directories that the Compose files refer to.
-fn request_for(bundle: &Bundle) -> wire::ApplyComposeRequest {
+fn request_with_bundle(bundle: &Bundle) -> wire::ApplyComposeRequest {
     let path_text = |path: &Path| path.to_string_lossy().into_owned();
 
     let mut request = wire::ApplyComposeRequest {
@@ -159,7 +186,7 @@ fn request_for(bundle: &Bundle) -> wire::ApplyComposeRequest {
 
 /// Rewords the error of a workload that was refused after other objects were applied.
 /// [`ManifestProblems`] would claim that nothing was changed.
-fn late_error(error: anyhow::Error) -> anyhow::Error {
+fn as_partial_failure(error: anyhow::Error) -> anyhow::Error {
     match error.downcast::<ManifestProblems>() {
         Ok(ManifestProblems(problems)) => {
             let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
@@ -178,7 +205,7 @@ pub(super) fn warn_about_orphan(name: &str, out: &mut Printer) {
 }
 
 /// Returns the Compose project's workload with the full name `name`.
-fn service<'a>(project: &'a Project, name: &str) -> Option<&'a dray_compose::Workload> {
+fn declared_workload<'a>(project: &'a Project, name: &str) -> Option<&'a dray_compose::Workload> {
     project.workload(&namespace::relative(name, &project.name))
 }
 
@@ -195,35 +222,36 @@ async fn find(
 
 /// Refuses to delete a Compose project if one of its workload, secret or config names is taken by
 /// an object that Compose didn't create. Warns about the project's orphans, which remain.
-pub(crate) async fn check_owner(
+pub(crate) async fn check_owns_names(
     client: &Client,
     manifests: &Manifests,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let Some(project) = &manifests.project else { return Ok(()) };
-    check_secrets(client, project, manifests).await?;
+    check_owns_secrets(client, project, manifests).await?;
+
     let mut problems = Vec::new();
-    for existing in
-        client.list::<Workload>(&Selection::default().in_namespace(&project.name)).await?
-    {
+    let in_namespace = Selection::default().in_namespace(&project.name);
+    for existing in client.list::<Workload>(&in_namespace).await? {
         let name = &existing.metadata().name;
-        let labels = &existing.metadata().labels;
-        let is_in_project = labels.get(PROJECT_LABEL) == Some(&project.name);
-        let is_deleting = existing.status.as_ref().is_some_and(|status| status.deleting);
-        match service(project, name) {
-            Some(declared) if !is_in_project => problems.push(ManifestProblem::in_compose(
-                declared.manifest.origin(""),
-                &format!(
-                    "workload/{name} already exists and does not belong to this project; \
-                          choose another name with --project-name"
-                ),
-            )),
-            // A workload of an inactive Compose profile is still in the files, so it is no orphan.
-            None if is_in_project
-                && !is_deleting
-                && !project.inactive.contains(&namespace::short(name)) =>
-            {
-                warn_about_orphan(name, out)
+        let is_in_project = existing.metadata().labels.get(PROJECT_LABEL) == Some(&project.name);
+        match declared_workload(project, name) {
+            Some(declared) if !is_in_project => {
+                let problem = format!(
+                    "workload/{name} already exists and does not belong to this project; choose \
+                     another name with --project-name"
+                );
+                let whole_manifest = "";
+                let location = declared.manifest.origin(whole_manifest);
+                problems.push(ManifestProblem::in_compose(location, &problem));
+            }
+            None if is_in_project => {
+                let is_deleting = existing.status.as_ref().is_some_and(|status| status.deleting);
+                // A workload of an inactive Compose profile is still in the files.
+                let is_inactive = project.inactive.contains(&namespace::short(name));
+                if !is_deleting && !is_inactive {
+                    warn_about_orphan(name, out);
+                }
             }
             Some(_) | None => {}
         }
@@ -232,7 +260,7 @@ pub(crate) async fn check_owner(
     if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
 }
 
-async fn check_secrets(
+async fn check_owns_secrets(
     client: &Client,
     project: &Project,
     manifests: &Manifests,
@@ -267,7 +295,7 @@ pub(crate) async fn kept_volumes(
             .map(|id| String::from(id.task.workload))
             .unwrap_or_default();
         volume.project == project.name
-            && service(project, &owner).is_some()
+            && declared_workload(project, &owner).is_some()
             && workloads.iter().all(|workload| workload.name() != owner)
     };
     let names = volumes.iter().filter(is_kept).map(|volume| volume.name().into()).collect();
@@ -282,9 +310,13 @@ pub(crate) async fn delete_namespace(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let name = &project.name;
-    let is_from_compose =
-        |found: Namespace| found.metadata().labels.get(PROJECT_LABEL) == Some(name);
-    if name == namespace::DEFAULT || !client.find(name).await?.is_some_and(is_from_compose) {
+    if name == namespace::DEFAULT {
+        return Ok(());
+    }
+
+    let Some(existing) = client.find::<Namespace>(name).await? else { return Ok(()) };
+    let is_from_compose = existing.metadata().labels.get(PROJECT_LABEL) == Some(name);
+    if !is_from_compose {
         return Ok(());
     }
 
@@ -294,13 +326,8 @@ pub(crate) async fn delete_namespace(
     }
 
     let target = ObjectSelection { kind: ObjectKind::Namespace, names: vec![name.clone()] };
-    match delete_quietly(
-        client,
-        &target,
-        DeleteOptions { ignore_not_found: true, ..Default::default() },
-    )
-    .await
-    {
+    let options = DeleteOptions { ignore_not_found: true, ..Default::default() };
+    match delete_quietly(client, &target, options).await {
         Err(error) if error.has_reason(Reason::PermissionDenied) => {
             out.note(format_args!("namespace/{name} is kept because you may not delete it"));
             return Ok(());
@@ -322,7 +349,10 @@ async fn find_leftover(client: &Client, name: &str) -> anyhow::Result<Option<Str
     let is_content = |kind: &&ObjectKind| {
         kind.namespacing() == Namespacing::InName && kind.info().delete.is_some()
     };
-    let is_deleting = |found: &object::Object| matches!(found, object::Object::Workload(workload) if object::workload_status(workload).deleting);
+    let is_deleting = |found: &object::Object| match found {
+        object::Object::Workload(workload) => object::workload_status(workload).deleting,
+        _ => false,
+    };
     for kind in ObjectKind::ALL.iter().filter(is_content) {
         let all = object::select(client, *kind, &Selection::default().in_namespace(name)).await?;
         if let Some(left) = all.iter().find(|found| !is_deleting(found)) {
@@ -341,7 +371,8 @@ async fn ensure_image(
 ) -> anyhow::Result<()> {
     let name = normalized(&wanted.image);
     let existing = client.find::<Image>(&name).await?;
-    if existing.is_some() && policy != BuildPolicy::Always && !wanted.always {
+    let must_rebuild = policy == BuildPolicy::Always || wanted.always;
+    if existing.is_some() && !must_rebuild {
         return Ok(());
     }
 
@@ -353,19 +384,18 @@ async fn ensure_image(
     out.note(format_args!("building image/{name}"));
 
     // The temporary file is deleted when this variable is dropped, after the build.
-    let inline_dockerfile = wanted
-        .inline
-        .as_deref()
-        .map(temporary_file)
-        .transpose()
-        .context("failed to write the inline Dockerfile")?;
+    let inline_dockerfile = match &wanted.inline {
+        Some(text) => Some(temporary_file(text).context("failed to write the inline Dockerfile")?),
+        None => None,
+    };
+    let dockerfile = match &inline_dockerfile {
+        Some(file) => Some(file.path().to_owned()),
+        None => wanted.dockerfile.clone(),
+    };
 
     let options = BuildOptions {
         context: wanted.context.clone(),
-        dockerfile: inline_dockerfile
-            .as_ref()
-            .map(|file| file.path().into())
-            .or_else(|| wanted.dockerfile.clone()),
+        dockerfile,
         args: wanted.args.iter().map(|(name, value)| format!("{name}={value}")).collect(),
         target: wanted.target.clone(),
         name,

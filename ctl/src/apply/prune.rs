@@ -18,7 +18,7 @@ use crate::object::{ObjectKind, ObjectSelection, workload_status};
 /// Which workloads may be pruned.
 #[derive(Debug)]
 pub(super) struct PruneScope {
-    labels: String,
+    label_selector: String,
     namespaces: BTreeSet<String>,
     /// The workloads of the files, also those of inactive Compose profiles.
     kept: BTreeSet<String>,
@@ -30,7 +30,7 @@ impl PruneScope {
     ///
     /// # Errors
     /// Fails without either scope, and if the selector doesn't describe the manifests.
-    pub(super) fn of(
+    pub(super) fn new(
         manifests: &Manifests,
         selector: Option<&Selector>,
     ) -> anyhow::Result<PruneScope> {
@@ -40,13 +40,17 @@ impl PruneScope {
             bail_usage!("--prune needs a workload in the files; to delete all, use `delete -l`");
         }
 
-        let (labels, namespaces) = match (selector, &manifests.project) {
+        let (label_selector, namespaces) = match (selector, &manifests.project) {
             (Some(selector), _) => {
                 check_selects_all(selector, manifests)?;
-                (selector.to_string(), kept.iter().map(|name| namespace::of(name).into()).collect())
+                let namespaces: BTreeSet<String> =
+                    kept.iter().map(|name| namespace::of(name).into()).collect();
+                (selector.to_string(), namespaces)
             }
             (None, Some(project)) => {
-                (format!("{PROJECT_LABEL}={}", project.name), [project.name.clone()].into())
+                // A Compose project has a namespace of the same name.
+                let namespaces = BTreeSet::from([project.name.clone()]);
+                (format!("{PROJECT_LABEL}={}", project.name), namespaces)
             }
             (None, None) => bail_usage!(
                 "--prune needs -l with labels that all of the files' workloads have, as in \
@@ -61,18 +65,18 @@ impl PruneScope {
             );
         }
 
-        Ok(PruneScope { labels, namespaces, kept })
+        Ok(PruneScope { label_selector, namespaces, kept })
     }
 
     /// Starts to delete the workloads that the files lack, and returns them.
-    pub(super) async fn prune(
+    pub(super) async fn delete_absent(
         &self,
         client: &Client,
         dry_run: bool,
     ) -> anyhow::Result<ObjectSelection> {
         let mut names = Vec::new();
         for namespace in &self.namespaces {
-            let selection = Selection::labels(&self.labels).in_namespace(namespace);
+            let selection = Selection::labels(&self.label_selector).in_namespace(namespace);
             for workload in client.list::<Workload>(&selection).await? {
                 if !self.kept.contains(workload.name()) && !workload_status(&workload).deleting {
                     names.push(workload.name().to_owned());

@@ -39,12 +39,14 @@ pub(super) async fn apply_manifests(
 ) -> anyhow::Result<Vec<Applied>> {
     let definitions = manifests.iter().map(|manifest| manifest.document.definition.clone());
     let manifests: Vec<&Manifest> = manifests.iter().collect();
-    send(client, definitions, options, out).await.map_err(|error| locate(error, &manifests))
+    apply_objects(client, definitions, options, out)
+        .await
+        .map_err(|error| locate_in_manifests(error, &manifests))
 }
 
 /// Converts the error of a refused request into [`ManifestProblems`], if its Compose files or its
 /// documents have caused it. `manifests` are the documents.
-pub(super) fn locate(error: anyhow::Error, manifests: &[&Manifest]) -> anyhow::Error {
+pub(super) fn locate_in_manifests(error: anyhow::Error, manifests: &[&Manifest]) -> anyhow::Error {
     match error.downcast_ref() {
         Some(CallError::Refused(status)) => {
             problems(manifests, status).map_or(error, anyhow::Error::from)
@@ -54,7 +56,7 @@ pub(super) fn locate(error: anyhow::Error, manifests: &[&Manifest]) -> anyhow::E
 }
 
 /// Applies objects as one change, and returns their results in the same order.
-pub(crate) async fn send(
+pub(crate) async fn apply_objects(
     client: &Client,
     definitions: impl IntoIterator<Item = Definition>,
     options: ApplyRequest,
@@ -66,12 +68,12 @@ pub(crate) async fn send(
     let start = async |channel| ApplyServiceClient::new(channel).apply(request.clone()).await;
     let follow =
         async |responses: Responses, out: &mut Printer| responses.results(client, out).await;
-    call(client, start, out, follow).await
+    call_and_follow(client, start, out, follow).await
 }
 
 /// Starts a call that is safe to repeat, and lets `follow` read its messages. Starts over if a
 /// scheduler fails meanwhile.
-pub(crate) async fn call<T, F>(
+pub(crate) async fn call_and_follow<T, F>(
     client: &Client,
     start: impl Fn(Channel) -> F,
     out: &mut Printer,

@@ -28,32 +28,31 @@ fn with_candidates(command: Command) -> Command {
 /// Makes the shell complete `arg` with the names that its placeholder stands for. The names are
 /// fetched only when the user asks for completion.
 fn add_candidates(arg: Arg) -> Arg {
-    let value_name =
-        arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string).unwrap_or_default();
-    let list_names: Box<dyn Fn() -> Vec<String> + Send + Sync> = match value_name.as_str() {
-        "CONTEXT" => Box::new(|| {
-            ClientConfig::load()
-                .unwrap_or_default()
-                .contexts
-                .into_keys()
-                .chain([context::DEFAULT.into()])
-                .collect()
+    let value_names = arg.get_value_names().unwrap_or_default();
+    let placeholder = value_names.first().map(ToString::to_string).unwrap_or_default();
+    let list_names: Box<dyn Fn() -> Vec<String> + Send + Sync> = match placeholder.as_str() {
+        "CONTEXT" => Box::new(context_names),
+        "TASK|NODE" => Box::new(|| {
+            [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(object_names).collect()
         }),
-        "TASK|NODE" => {
-            Box::new(|| [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(names).collect())
-        }
         "TASK|WORKLOAD" | "WORKLOAD|TASK" => Box::new(|| {
-            [ObjectKind::Task, ObjectKind::Workload].into_iter().flat_map(names).collect()
+            [ObjectKind::Task, ObjectKind::Workload].into_iter().flat_map(object_names).collect()
         }),
-        name if name.contains("KIND") => Box::new(kinds_or_names),
-        name => match name.parse() {
-            Ok(kind) => Box::new(move || names(kind)),
+        other if other.contains("KIND") => Box::new(kinds_or_names),
+        other => match other.parse::<ObjectKind>() {
+            Ok(kind) => Box::new(move || object_names(kind)),
+            // The argument is no object's name, so there is nothing to offer.
             Err(_) => return arg,
         },
     };
     arg.add(ArgValueCandidates::new(move || {
         list_names().into_iter().map(CompletionCandidate::new).collect()
     }))
+}
+
+fn context_names() -> Vec<String> {
+    let saved = ClientConfig::load().unwrap_or_default().contexts;
+    saved.into_keys().chain([context::DEFAULT.into()]).collect()
 }
 
 /// The words of the line that is being completed. The shell passes them after `--`.
@@ -68,14 +67,14 @@ fn kinds_or_names() -> Vec<String> {
     let words = typed_words();
     let complete_words = &words[..words.len().saturating_sub(1)];
     match complete_words.iter().find_map(|word| word.parse().ok()) {
-        Some(kind) => names(kind),
+        Some(kind) => object_names(kind),
         None => ObjectKind::ALL.iter().map(|kind| kind.plural().to_owned()).collect(),
     }
 }
 
 /// Fetches the names of the namespace's objects of one kind for shell completion. Returns an empty
 /// list if the cluster doesn't answer.
-fn names(kind: ObjectKind) -> Vec<String> {
+fn object_names(kind: ObjectKind) -> Vec<String> {
     let list = async {
         let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;
         let connection = context::resolve(Connection::from_arg_matches(&typed)?)?;

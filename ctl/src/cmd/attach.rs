@@ -30,6 +30,10 @@ const REATTACH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the connection to the container stays open after the user types the detach keys, so
 /// that earlier input is delivered.
 const DETACH_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of bytes per read of stdin.
+const INPUT_CHUNK_BYTES: usize = 32 << 10;
+/// Number of chunks of input that may wait to be sent.
+const QUEUED_INPUT_CHUNKS: usize = 16;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -77,10 +81,11 @@ pub(crate) async fn run(
     let session = Session::open(client, &container).await?;
     let forwards_stdin = session.attached.stdin && !args.no_stdin;
     let is_raw = forwards_stdin && session.attached.tty && std::io::stdin().is_terminal();
+
     let mut terminated = signal(SignalKind::terminate())?;
     let mut hung_up = signal(SignalKind::hangup())?;
 
-    // Every exit path from here drops `_raw_mode`, which restores the terminal. In raw mode, lines
+    // Every exit path from here drops `_raw_mode`, which restores the terminal. In raw mode, notes
     // need an explicit carriage return.
     let _raw_mode = if is_raw {
         Some(RawMode::enter().context("failed to put the terminal into raw mode")?)
@@ -91,18 +96,10 @@ pub(crate) async fn run(
     // Raw mode passes Ctrl-C on to the container, so detaching needs a key sequence instead.
     let detach_keys = if is_raw { Some(args.detach_keys.clone()) } else { None };
 
-    let input_notice = if forwards_stdin || args.no_stdin {
-        ""
-    } else {
-        " Input is disabled: the container does not set `stdin: true`."
-    };
+    let lacks_stdin = !session.attached.stdin && !args.no_stdin;
+    print_greeting(&container, detach_keys.as_ref(), lacks_stdin, out);
 
-    let detach_hint = detach_keys.as_ref().map_or("ctrl-c", |detach_keys| &detach_keys.text);
-    out.note(format_args!(
-        "Attached to {}; detach with {detach_hint}.{input_notice}\r",
-        container.task
-    ));
-    let (input_sender, input) = mpsc::channel(16);
+    let (input_sender, input) = mpsc::channel(QUEUED_INPUT_CHUNKS);
     let (detach, detached) = oneshot::channel();
     if forwards_stdin {
         std::thread::spawn(move || read_stdin(&input_sender, detach_keys, detach));
@@ -110,7 +107,7 @@ pub(crate) async fn run(
 
     tokio::select! {
         // Dropping `follow` detaches, which is what the other arms want.
-        code = follow(session, (client, &container), input, out) => Ok(ExitCode::from(code?)),
+        code = follow(session, client, &container, input, out) => Ok(ExitCode::from(code?)),
         // By shell convention, the exit code after a signal is 128 plus its number.
         signal = termination_signal(&mut terminated, &mut hung_up) =>
             Ok(ExitCode::from(128 + signal)),
@@ -121,21 +118,40 @@ pub(crate) async fn run(
     }
 }
 
+/// Tells the user how to detach, and whether the container can't take the input that they expect
+/// to send.
+fn print_greeting(
+    container: &ContainerRef,
+    detach_keys: Option<&DetachKeys>,
+    lacks_stdin: bool,
+    out: &mut Printer,
+) {
+    let keys = detach_keys.map_or("ctrl-c", |keys| keys.text.as_str());
+    let input_notice = if lacks_stdin {
+        " Input is disabled: the container does not set `stdin: true`."
+    } else {
+        ""
+    };
+    out.note(format_args!("Attached to {}; detach with {keys}.{input_notice}\r", container.task));
+}
+
 /// Forwards the terminal's input and the container's output until the container exits, reattaching
 /// after each live migration. Returns the container's exit code.
 async fn follow(
     mut session: Session,
-    (client, container): (&Client, &ContainerRef),
+    client: &Client,
+    container: &ContainerRef,
     mut input: mpsc::Receiver<Vec<u8>>,
     out: &mut Printer,
 ) -> anyhow::Result<u8> {
     loop {
-        let code = tokio::select! {
+        let exit_code = tokio::select! {
             // Input in flight is lost when the connection breaks. The note below warns the user.
-            code = show(&mut session.output, out) => code?,
-            Err(error) = send(&session.requests, &mut input) => return Err(error.into()),
+            printed = print_output(&mut session.output, out) => printed?,
+            // If `send_input` ends without an error, this keeps waiting for the output to end.
+            Err(error) = send_input(&session.requests, &mut input) => return Err(error.into()),
         };
-        if let Some(code) = code {
+        if let Some(code) = exit_code {
             return Ok(code);
         }
 
@@ -177,7 +193,7 @@ impl Session {
 
 /// Prints the container's output. Returns its exit code, or `None` if the connection closed before
 /// it exited.
-async fn show(
+async fn print_output(
     output: &mut Streaming<AttachResponse>,
     out: &mut Printer,
 ) -> anyhow::Result<Option<u8>> {
@@ -205,7 +221,7 @@ async fn show(
 }
 
 /// Sends input and terminal resizes to the container until the connection closes.
-async fn send(
+async fn send_input(
     requests: &mpsc::Sender<AttachRequest>,
     typed: &mut mpsc::Receiver<Vec<u8>>,
 ) -> std::io::Result<()> {
@@ -228,16 +244,19 @@ fn read_stdin(
     mut keys: Option<DetachKeys>,
     detach: oneshot::Sender<()>,
 ) {
-    let mut buffer = vec![0; 32 << 10];
+    let mut buffer = vec![0; INPUT_CHUNK_BYTES];
     while let Ok(length @ 1..) = std::io::stdin().read(&mut buffer) {
         let chunk = &buffer[..length];
-        let (input, detaches) =
-            keys.as_mut().map_or_else(|| (chunk.to_vec(), false), |keys| keys.filter(chunk));
-        if !input.is_empty() && input_sender.blocking_send(input).is_err() {
-            return;
+        let (input, wants_to_detach) = match &mut keys {
+            Some(keys) => keys.filter(chunk),
+            None => (chunk.to_vec(), false),
+        };
+
+        if !input.is_empty() {
+            let Ok(()) = input_sender.blocking_send(input) else { return };
         }
 
-        if detaches {
+        if wants_to_detach {
             std::thread::sleep(DETACH_DELAY);
             // The container may have exited in the meantime.
             let _ = detach.send(());

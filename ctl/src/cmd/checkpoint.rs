@@ -148,51 +148,47 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
-        Command::Create(args) => return create::run(args, client, out).await,
+        Command::Create(args) => create::run(args, client, out).await,
         Command::List(options) => {
-            return listing::list(ObjectKind::Checkpoint, options, client, namespace, out).await;
+            listing::list(ObjectKind::Checkpoint, options, client, namespace, out).await
         }
         Command::Restore { name, as_workload, allow_file_renumbering, wait, dry_run } => {
             // A new workload belongs to the checkpoint's namespace. If `as_workload` is empty, the
             // original task is restored.
             let request = RestoreCheckpointRequest {
-                as_workload: name_beside(name, ObjectKind::Workload, as_workload)?,
+                as_workload: name_in_namespace_of(name, ObjectKind::Workload, as_workload)?,
                 name: name.clone(),
                 allow_file_renumbering: *allow_file_renumbering,
                 request_id: request_id(),
                 validate_only: *dry_run,
                 ..Default::default()
             };
-            let task = restore(client, &request, out).await?;
-
-            if wait.is_enabled() && !dry_run {
-                let restored =
-                    async |out: &mut Printer| wait_until_restored(client, &task, out).await;
-                with_timeout(client, "waiting for the task", out, restored).await?;
-            }
+            restore(client, &request, *wait, out).await?;
+            Ok(ExitCode::SUCCESS)
         }
         Command::Delete { names, dry_run } => {
             let checkpoints =
                 ObjectSelection { kind: ObjectKind::Checkpoint, names: names.clone() };
             let options = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
-            return Ok(deletion::delete_objects(client, &checkpoints, options, out).await?.1);
+            Ok(deletion::delete_objects(client, &checkpoints, options, out).await?.exit_code)
         }
         Command::Export { name, output } => {
-            return file::export(client, name, output.as_deref(), out).await;
+            file::export(client, name, output.as_deref(), out).await
         }
         Command::Import { file, name, output } => {
             file::import(client, file, name.as_deref(), namespace, *output, out).await?;
+            Ok(ExitCode::SUCCESS)
         }
     }
-
-    Ok(ExitCode::SUCCESS)
 }
 
+/// Starts to restore a checkpoint, and by default waits until its task is restored.
 async fn restore(
     client: &Client,
     request: &RestoreCheckpointRequest,
+    wait: WaitFlags,
     out: &mut Printer,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<()> {
     let call = async |channel| {
         CheckpointServiceClient::new(channel).restore_checkpoint(request.clone()).await
     };
@@ -200,20 +196,26 @@ async fn restore(
     let dry = dry_suffix(request.validate_only);
     let how = if request.as_workload.is_empty() { "restoring from" } else { "starting from" };
     out.line(format_args!("task/{task} {how} checkpoint/{}{dry}", request.name))?;
-    Ok(task)
+
+    if wait.is_enabled() && !request.validate_only {
+        let restored = async |out: &mut Printer| wait_until_restored(client, &task, out).await;
+        with_timeout(client, "waiting for the task", out, restored).await?;
+    }
+
+    Ok(())
 }
 
 /// Resolves an optional argument relative to the namespace of the object `first`.
-fn name_beside(first: &str, kind: ObjectKind, arg: &str) -> Result<String, UsageError> {
+fn name_in_namespace_of(first: &str, kind: ObjectKind, arg: &str) -> Result<String, UsageError> {
     let name = bare_name(kind, arg)?;
     Ok(if name.is_empty() { name } else { kind.qualify(&name, namespace::of(first)) })
 }
 
 /// Prints a checkpoint in a machine-readable format.
-fn show(
+fn print_machine_readable(
     checkpoint: dray_proto::v1::Checkpoint,
     format: Format,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    out.objects(&[Object::Checkpoint(checkpoint)], style(format), true)
+    out.objects(&[Object::Checkpoint(checkpoint)], style(format))
 }

@@ -16,7 +16,7 @@ use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::{BootstrapClusterRequest, BootstrapClusterResponse};
 
 use super::style;
-use crate::cluster_status::{best_status, founder, statuses};
+use crate::cluster_status::{best_scheduler_and_status, scheduler_for_new_cluster, statuses};
 use crate::connection::Connection;
 use crate::object::{self, ObjectKind};
 use crate::output::{Format, Printer};
@@ -124,7 +124,7 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
-        Command::Status { output } => show(*output, &connection.client()?, out).await,
+        Command::Status { output } => show_status(*output, &connection.client()?, out).await,
         Command::Bootstrap { force } => bootstrap(*force, &connection.client()?, out).await,
         Command::Backup { file } => backup::create(file, &connection.client()?, out).await,
         Command::VerifyBackup { file, cluster_key, output } => {
@@ -139,17 +139,21 @@ pub(crate) async fn run(
         Command::Init(args) => init::run(args, connection.context.as_deref(), out).await,
         Command::Reboot(args) => maintenance::reboot(args, &connection.client()?, out).await,
         Command::Upgrade(args) => maintenance::upgrade(args, &connection.client()?, out).await,
-        Command::Maintenance(args) => maintenance::control(args, &connection.client()?, out).await,
+        Command::Maintenance(args) => {
+            maintenance::run_action(args, &connection.client()?, out).await
+        }
         Command::Key => key::print(&connection.client()?, out).await,
         Command::RotateKey(args) => key::rotate(args, connection, out).await,
-        Command::Certificate(args) => key::issue(args, &connection.client()?, out).await,
+        Command::Certificate(args) => {
+            key::issue_certificate(args, &connection.client()?, out).await
+        }
     }
 }
 
 /// Bootstraps one scheduler, and only if none that the client knows may have a cluster. A failover
 /// or a retry must not create a second cluster.
 async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let scheduler = founder(client).await?;
+    let scheduler = scheduler_for_new_cluster(client).await?;
     let check = BootstrapClusterRequest { force, validate_only: true };
 
     // The nodes of an earlier cluster may have contacted only the other schedulers so far.
@@ -176,13 +180,17 @@ async fn request_bootstrap(
         .await
 }
 
-async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let (best, cluster) = best_status(client).await?;
+async fn show_status(
+    format: Format,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let (best, cluster) = best_scheduler_and_status(client).await?;
     let client = best.as_ref().unwrap_or(client);
     let nodes = object::last_known(client, ObjectKind::Node, "").await?;
     let tasks = object::last_known(client, ObjectKind::Task, "").await?;
     render::status::print(out, &cluster, &nodes, &tasks, style(format))?;
-    key::check_copy(&cluster, out);
+    key::warn_if_copy_is_stale(&cluster, out);
 
     if let Some(at) = cluster.token_expires_at {
         out.warning(format_args!(

@@ -36,6 +36,7 @@ pub(crate) struct Args {
     man: Option<PathBuf>,
 }
 
+/// Runs `clusterctl completion`. `command` is the clap definition of `clusterctl`.
 pub(crate) fn run(
     args: &Args,
     command: clap::Command,
@@ -58,6 +59,8 @@ pub(crate) fn run(
     let mut script = Vec::new();
     // The binary is installed under both names.
     for name in ["clusterctl", "dray"] {
+        // The name is that of the script, of the command to complete, and of the binary that the
+        // script runs for candidates.
         shell.write_registration(VARIABLE, name, name, name, &mut script)?;
     }
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, Token};
 use crate::context::{ClientConfig, ClusterContext, DEFAULT};
 use crate::error::bail_usage;
 use crate::output::{Format, Printer};
@@ -75,37 +75,14 @@ enum Command {
 pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<ExitCode> {
     let mut config = ClientConfig::load()?;
     let message = match &args.command {
-        Command::List { output } => return list(&config, *output, out).map(|()| ExitCode::SUCCESS),
+        Command::List { output } => {
+            list(&config, *output, out)?;
+            return Ok(ExitCode::SUCCESS);
+        }
         Command::Create { name } => insert(&mut config, name, from_flags(flags)?)?,
-        Command::Import { name, file } => {
-            let context = from_file(file)
-                .with_context(|| format!("failed to read a context from {}", file.display()))?;
-            // Importing a context of the same cluster again only renews its credentials.
-            match config.contexts.get_mut(name).filter(|old| old.is_renewed_by(&context)) {
-                Some(old) => {
-                    old.token = context.token;
-                    old.ca = context.ca;
-                    format!("context/{name} has a new token")
-                }
-                None => insert(&mut config, name, context)?,
-            }
-        }
-        // `get` fails for an unknown name. It also knows the built-in `default`, which isn't in
-        // `contexts`.
-        Command::Use { name } => {
-            config.get(name)?;
-            config.current_context = Some(name.clone());
-            format!("switched to context/{name}")
-        }
-        Command::Delete { name } => {
-            config.get(name)?;
-            ensure!(
-                config.contexts.remove(name).is_some(),
-                "the context `{DEFAULT}` can't be deleted"
-            );
-            config.current_context.take_if(|current| current == name);
-            format!("context/{name} deleted")
-        }
+        Command::Import { name, file } => import(&mut config, name, file)?,
+        Command::Use { name } => switch_to(&mut config, name)?,
+        Command::Delete { name } => delete(&mut config, name)?,
     };
 
     config.save()?;
@@ -113,6 +90,44 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
     Ok(ExitCode::SUCCESS)
 }
 
+/// Adds the context in `file`, and returns the message for the user. Importing a context of the
+/// same cluster again only renews its credentials.
+fn import(config: &mut ClientConfig, name: &str, file: &Path) -> Result<String> {
+    let context = from_file(file)
+        .with_context(|| format!("failed to read a context from {}", file.display()))?;
+    if let Some(old) = config.contexts.get_mut(name)
+        && old.is_renewed_by(&context)
+    {
+        old.token = context.token;
+        old.ca = context.ca;
+        return Ok(format!("context/{name} has a new token"));
+    }
+
+    insert(config, name, context)
+}
+
+/// Makes a context the current one, and returns the message for the user.
+fn switch_to(config: &mut ClientConfig, name: &str) -> Result<String> {
+    // This fails for an unknown name.
+    config.get(name)?;
+    config.current_context = Some(name.to_owned());
+    Ok(format!("switched to context/{name}"))
+}
+
+/// Deletes a context, and returns the message for the user.
+fn delete(config: &mut ClientConfig, name: &str) -> Result<String> {
+    // This fails for an unknown name, but accepts the built-in context, which isn't in `contexts`.
+    config.get(name)?;
+    let removed = config.contexts.remove(name);
+    ensure!(removed.is_some(), "the context `{DEFAULT}` can't be deleted");
+
+    if config.current_context.as_deref() == Some(name) {
+        config.current_context = None;
+    }
+    Ok(format!("context/{name} deleted"))
+}
+
+/// Adds a new context, and returns the message for the user.
 fn insert(config: &mut ClientConfig, name: &str, context: ClusterContext) -> Result<String> {
     ensure!(config.get(name).is_err(), "context {name:?} already exists; delete it first");
     config.contexts.insert(name.into(), context);
@@ -134,7 +149,7 @@ fn from_file(path: &Path) -> Result<ClusterContext> {
 fn from_flags(flags: &Connection) -> Result<ClusterContext> {
     // A context can store a certificate directory, but not the paths of single files.
     let has_cert_files = [&flags.ca, &flags.cert, &flags.key].into_iter().any(Option::is_some);
-    let absolute = |path| std::path::absolute(path).map(Some);
+
     let base = ClusterContext { namespace: flags.namespace.clone(), ..Default::default() };
     match (flags.server.as_slice(), &flags.cert_dir, &flags.socket) {
         ([_, ..], Some(dir), None) if !has_cert_files => {
@@ -143,10 +158,11 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
                 "certificate directory {} has no ca.pem",
                 dir.display()
             );
-            Ok(ClusterContext { servers: flags.server.clone(), cert_dir: absolute(dir)?, ..base })
+            let cert_dir = Some(std::path::absolute(dir)?);
+            Ok(ClusterContext { servers: flags.server.clone(), cert_dir, ..base })
         }
         ([], None, Some(socket)) if !has_cert_files => {
-            Ok(ClusterContext { socket: absolute(socket)?, ..base })
+            Ok(ClusterContext { socket: Some(std::path::absolute(socket)?), ..base })
         }
         ([], None, None) if !has_cert_files && base.namespace.is_some() => Ok(base),
         _ => {
@@ -168,7 +184,7 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
         Format::Data(encoding) => {
             let mut contexts = config.contexts.clone();
             for token in contexts.values_mut().filter_map(|context| context.token.as_mut()) {
-                token.0 = "REDACTED".into();
+                *token = Token("REDACTED".into());
             }
 
             out.data(

@@ -47,9 +47,12 @@ pub(crate) fn run(
     let project = project.with_context(|| {
         format!("no Compose file found in {}, only manifests", args.files.join(", "))
     })?;
-    let secrets = project.secrets.iter().filter(|_| args.show_secrets);
-    let manifests: Vec<_> =
-        [&project.namespace].into_iter().chain(secrets).chain(project.public_manifests()).collect();
+
+    let mut manifests = vec![&project.namespace];
+    if args.show_secrets {
+        manifests.extend(project.secrets.iter());
+    }
+    manifests.extend(project.public_manifests());
 
     if args.output == "json" {
         out.json(&serde_json::json!({ "items": manifests }))?;
@@ -70,11 +73,11 @@ fn warn_about_omissions(args: &Args, project: &Project, out: &mut Printer) {
         out.warning(note);
     }
 
-    for secret in project.secrets.iter().filter(|_| !args.show_secrets) {
-        out.warning(format_args!(
-            "secret/{} omitted; use --show-secrets to print it",
-            secret.name()
-        ));
+    if !args.show_secrets {
+        for secret in project.secrets.iter() {
+            let name = secret.name();
+            out.warning(format_args!("secret/{name} omitted; use --show-secrets to print it"));
+        }
     }
 
     for build in &project.builds {

@@ -69,9 +69,6 @@ pub(crate) struct Args {
     follow_link: bool,
 }
 
-/// A path in a container.
-type ContainerPath = (ContainerRef, String);
-
 /// Runs `clusterctl cp`.
 pub(crate) async fn run(
     args: &Args,
@@ -81,36 +78,39 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let container = args.container.as_deref();
 
-    // Both directions yield `None` after Ctrl-C. `download` handles the signal itself, because it
-    // must clean up a partial local file.
-    let warnings = match (remote(&args.source, namespace)?, remote(&args.destination, namespace)?) {
+    let source = parse_task_path(&args.source, namespace)?;
+    let destination = parse_task_path(&args.destination, namespace)?;
+
+    // Both directions yield their warnings, or `None` after Ctrl-C. `download` handles the signal
+    // itself, because it must clean up a partial local file.
+    let copied = match (source, destination) {
         (Some((task, path)), None) => {
             let from = ContainerRef::resolve(client, &task, container).await?;
-            download(args.clone(), (from, path), client, out).await
+            download(args.clone(), from, path, client, out).await
         }
         (None, Some((task, path))) => {
             let to = ContainerRef::resolve(client, &task, container).await?;
-            unless_interrupted(upload(args.clone(), (to, path), client, out)).await
+            unless_interrupted(upload(args.clone(), to, path, client, out)).await
         }
         _ => bail_usage!("exactly one of source and destination must be TASK:PATH"),
     };
 
-    let Some(warnings) = warnings
-        .with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
-    else {
+    let copied = copied
+        .with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?;
+    let Some(warnings) = copied else {
         out.note("Interrupted. Files that were fully copied remain at the destination.");
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
 
     for warning in warnings.iter() {
-        out.warning(printable(warning, ""));
+        out.warning(printable(warning));
     }
 
     Ok(ExitCode::SUCCESS)
 }
 
 /// Splits `TASK:PATH` into the task's full name and the path. Returns `None` for a local path.
-fn remote(text: &str, namespace: &str) -> Result<Option<(String, String)>, UsageError> {
+fn parse_task_path(text: &str, namespace: &str) -> Result<Option<(String, String)>, UsageError> {
     let Some((task, path)) = text.split_once(':') else { return Ok(None) };
     if task.is_empty() || TaskOrWorkload::parse(task).is_err() {
         return Ok(None);
@@ -125,7 +125,11 @@ fn remote(text: &str, namespace: &str) -> Result<Option<(String, String)>, Usage
 impl Args {
     /// Unpacks a tar archive from a container at the local destination, or writes it to stdout.
     /// Returns the files that were skipped (devices and named pipes).
-    fn store(&self, mut archive: impl Read, name: &str) -> io::Result<Vec<PathBuf>> {
+    fn unpack_to_destination(
+        &self,
+        mut archive: impl Read,
+        name: &str,
+    ) -> io::Result<Vec<PathBuf>> {
         match self.destination.as_str() {
             "-" => io::copy(&mut archive, &mut io::stdout())
                 .and_then(|_| io::stdout().flush())
@@ -139,7 +143,7 @@ impl Args {
 
     /// Writes the local source path to `archive` as a tar archive. If the source is `-`, copies
     /// stdin unchanged.
-    fn load(&self, mut archive: impl Write) -> io::Result<()> {
+    fn pack_source(&self, mut archive: impl Write) -> io::Result<()> {
         match self.source.as_str() {
             "-" => io::copy(&mut io::stdin(), &mut archive).and_then(|_| archive.flush()),
             path => pack(path, self.follow_link, archive),
@@ -150,7 +154,8 @@ impl Args {
 /// Copies files out of a container. Returns warnings, or `None` after Ctrl-C.
 async fn download(
     args: Args,
-    (ContainerRef { task, container }, path): ContainerPath,
+    from: ContainerRef,
+    path: String,
     client: &Client,
     out: &Printer,
 ) -> anyhow::Result<Option<Vec<String>>> {
@@ -160,6 +165,7 @@ async fn download(
         );
     }
 
+    let ContainerRef { task, container } = from;
     let request = CopyOutRequest { task, container, path, follow_link: args.follow_link };
     let mut responses =
         client.call(async |channel| containers(channel).copy_out(request.clone()).await).await?;
@@ -168,15 +174,17 @@ async fn download(
     let (chunks, queue) = mpsc::channel::<Bytes>(QUEUED_CHUNKS);
     let archive =
         SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
-    let storing = spawn_blocking(move || args.store(archive, top_name(&request.path)));
+    let unpacking_thread =
+        spawn_blocking(move || args.unpack_to_destination(archive, top_name(&request.path)));
 
     let received =
         unless_interrupted(receive(&mut responses, chunks, TransferProgress::new(out))).await;
 
     // Join the thread even after an error or Ctrl-C, so that it removes its partial file.
-    let stored = storing.await?;
+    let unpacked = unpacking_thread.await?;
     let Some(mut warnings) = received? else { return Ok(None) };
-    for path in stored? {
+    let skipped_paths = unpacked?;
+    for path in skipped_paths {
         warnings
             .push(format!("skipped {}: devices and named pipes are not copied", path.display()));
     }
@@ -208,42 +216,53 @@ async fn receive(
 /// Copies local files into a container. Returns the warnings from the container's node.
 async fn upload(
     args: Args,
-    (ContainerRef { task, container }, path): ContainerPath,
+    to: ContainerRef,
+    path: String,
     client: &Client,
     out: &Printer,
 ) -> anyhow::Result<Vec<String>> {
+    let ContainerRef { task, container } = to;
+
+    // The archive can't be sent twice, so the upload can't fail over to another scheduler.
+    let mut service = containers(responsive_channel(client, &task).await?);
+
     // An archive from stdin has no single top-level name. The empty name makes the node unpack all
     // of its entries into `path`.
     let name = if args.source == "-" { "" } else { top_name(&args.source) };
-    // The archive can't be sent twice, so the upload can't fail over. A cheap request finds a
-    // scheduler that responds, and the upload then uses its channel.
-    let probe = async |channel: Channel| {
-        Ok(Task::get(channel.clone(), task.clone()).await?.map(|_| channel))
-    };
-    let mut service = containers(client.call(probe).await?);
     let start = CopyInStart { task, container, path, name: name.to_owned(), owners: args.archive };
     let (requests, queue) = mpsc::channel(QUEUED_CHUNKS);
     requests.send(CopyInRequest { message: Some(Message::Start(start)) }).await?;
 
-    let chunks = ChunkWriter { requests: requests.clone(), progress: TransferProgress::new(out) };
-    let sending = async {
-        match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks)))
-            .await?
-        {
-            // If the node closed the stream, its response has the reason.
-            Err(error) if !requests.is_closed() => Err(error.into()),
-            _ => {
-                // This ends the request stream, which tells the node that the archive is complete.
-                drop(requests);
-                anyhow::Ok(())
-            }
-        }
-    };
-
+    let sending = send_archive(args, requests, TransferProgress::new(out));
     let unpacking =
         async { Ok(service.copy_in(ReceiverStream::new(queue)).await.map_err(CallError::from)?) };
     let ((), response) = tokio::try_join!(sending, unpacking)?;
     Ok(response.into_inner().warnings)
+}
+
+/// Returns the channel to a scheduler that has just responded to a cheap request for `task`.
+async fn responsive_channel(client: &Client, task: &str) -> Result<Channel, CallError> {
+    let probe = async |channel: Channel| {
+        Ok(Task::get(channel.clone(), task.to_owned()).await?.map(|_| channel))
+    };
+    client.call(probe).await
+}
+
+/// Packs the source on a thread, and sends the archive to `requests`. Returning ends the request
+/// stream, which tells the node that the archive is complete.
+async fn send_archive(
+    args: Args,
+    requests: mpsc::Sender<CopyInRequest>,
+    progress: TransferProgress,
+) -> anyhow::Result<()> {
+    let chunks = ChunkWriter { requests: requests.clone(), progress };
+    let pack = move || args.pack_source(BufWriter::with_capacity(CHUNK_BYTES, chunks));
+    match spawn_blocking(pack).await? {
+        Ok(()) => Ok(()),
+        // If the node has closed the stream, its response has the reason.
+        Err(_) if requests.is_closed() => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// A [`Write`] adapter that uploads its input to the container in chunks.
@@ -268,7 +287,7 @@ impl Write for ChunkWriter {
 
 #[cfg(test)]
 mod tests {
-    use super::remote;
+    use super::parse_task_path;
 
     #[test]
     fn colon_after_a_directory_is_part_of_a_local_path() {
@@ -279,7 +298,7 @@ mod tests {
             ("site/a:b", None),
             ("/a:b", None),
         ] {
-            let found = remote(text, "shop").unwrap().map(|(task, _)| task);
+            let found = parse_task_path(text, "shop").unwrap().map(|(task, _)| task);
             assert_eq!(found.as_deref(), task, "{text}");
         }
     }

@@ -94,8 +94,9 @@ pub(crate) async fn run(
 ) -> Result<ExitCode> {
     let Command::Bundle(args) = &args.command;
     let mut terminated = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
-    // Dropping `bundle` removes the unfinished archive, which has a temporary name until it is
-    // complete.
+
+    // Dropping `write_bundle` removes the unfinished archive, which has a temporary name until it
+    // is complete.
     let code = tokio::select! {
         // Poll the signals first, so that their handlers are installed before the file is created.
         biased;
@@ -104,7 +105,7 @@ pub(crate) async fn run(
             EXIT_INTERRUPTED
         }
         _ = terminated.recv() => EXIT_TERMINATED,
-        done = bundle(args, connection, out) => return done.map(|()| ExitCode::SUCCESS),
+        done = write_bundle(args, connection, out) => return done.map(|()| ExitCode::SUCCESS),
     };
     out.note("interrupted; no file was written");
 
@@ -113,11 +114,14 @@ pub(crate) async fn run(
 
 /// Collects a support bundle and writes it to a file. Missing parts are only warnings, unless
 /// nothing could be collected.
-async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -> Result<()> {
+async fn write_bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -> Result<()> {
     let now_ms = unix_ms();
     let path = args.output.clone().unwrap_or_else(|| default_name(now_ms).into());
-    let archive = BundleArchive::create(&path, &root_dir_name(&path)?, now_ms / 1000)?;
-    let collected = BundleCollector::new(archive, out).collect(connection, !args.no_logs).await?;
+    let now_seconds = now_ms / 1000;
+    let archive = BundleArchive::create(&path, &root_dir_name(&path)?, now_seconds)?;
+
+    let with_task_logs = !args.no_logs;
+    let collected = BundleCollector::new(archive, out).collect(connection, with_task_logs).await?;
     for missing in &collected.missing {
         out.warning(missing);
     }

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use dray_client::Client;
+use dray_compose::Project;
 use dray_model::namespace::qualify;
 use dray_model::selector::Selector;
 use tonic::Code;
@@ -101,34 +102,33 @@ pub(crate) async fn run(
     connection: &Connection,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let manifests = (!args.files.is_empty())
-        .then(|| manifest::load(&args.files, &args.compose, connection))
-        .transpose()?;
-    let Targets { mut first, others, namespaces } =
-        targets(args, manifests.as_ref(), connection.namespace())?;
-    let client = connection.client()?;
-    check_unambiguous(&client, &args.target, connection.namespace()).await?;
+    let namespace = connection.namespace();
+    let manifests = if args.files.is_empty() {
+        None
+    } else {
+        Some(manifest::load(&args.files, &args.compose, connection)?)
+    };
+    let mut targets = match &manifests {
+        Some(manifests) => Targets::in_manifests(manifests)?,
+        None => Targets::on_command_line(args, namespace)?,
+    };
 
-    // With a selector, `first` has only a kind so far.
+    let client = connection.client()?;
+    check_unambiguous(&client, &args.target, namespace).await?;
     if let Some(selector) = &args.selector {
-        let scope = Scope::One(connection.namespace());
-        let selection = first.kind.selection(&selector.to_string(), scope);
-        let objects = object::select(&client, first.kind, &selection).await?;
-        first.names = objects.iter().map(Object::name).collect();
-        if first.names.is_empty() {
-            out.note(format_args!("No {} match the selector {selector}.", first.kind.plural()));
-        }
+        targets.main.names =
+            names_matching(&client, targets.main.kind, selector, namespace, out).await?;
     }
 
     // A workload replaces a deleted task at once, under the same name, so this is a restart.
-    if first.kind == ObjectKind::Task {
+    if targets.main.kind == ObjectKind::Task {
         let Args { wait, dry_run, ignore_not_found, .. } = *args;
         let options = RestartOptions { wait, dry_run, ignore_not_found };
-        return restart_tasks(&client, &first.names, options, out).await;
+        return restart_tasks(&client, &targets.main.names, options, out).await;
     }
 
     if let Some(manifests) = &manifests {
-        project::check_owner(&client, manifests, out).await?;
+        project::check_owns_names(&client, manifests, out).await?;
     }
 
     let project = manifests.and_then(|manifests| manifests.project);
@@ -139,13 +139,47 @@ pub(crate) async fn run(
         // A Compose project may have been only partially applied.
         ignore_not_found: args.ignore_not_found || project.is_some(),
     };
-    let (deleted, code) = delete_objects(&client, &first, options, out).await?;
-    let mut exit_codes = vec![code];
+    let mut exit_codes = delete_in_order(&client, targets, options, args.wait, out).await?;
+    if let Some(project) = &project {
+        exit_codes.push(clean_up_project(&client, project, options, out).await?);
+    }
 
-    for (kind, name) in others {
+    let first_failure = exit_codes.into_iter().find(|code| *code != ExitCode::SUCCESS);
+    Ok(first_failure.unwrap_or(ExitCode::SUCCESS))
+}
+
+/// Returns the names of a namespace's objects that match `selector`. Prints a note if none does.
+async fn names_matching(
+    client: &Client,
+    kind: ObjectKind,
+    selector: &Selector,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<String>> {
+    let selection = kind.selection(&selector.to_string(), Scope::One(namespace));
+    let objects = object::select(client, kind, &selection).await?;
+    if objects.is_empty() {
+        out.note(format_args!("No {} match the selector {selector}.", kind.plural()));
+    }
+    Ok(objects.iter().map(Object::name).collect())
+}
+
+/// Deletes the main objects, then the others, and then the namespaces. Returns the exit code of
+/// each step.
+async fn delete_in_order(
+    client: &Client,
+    targets: Targets,
+    options: DeleteOptions,
+    wait: WaitFlags,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<ExitCode>> {
+    let main = delete_objects(client, &targets.main, options, out).await?;
+    let mut exit_codes = vec![main.exit_code];
+
+    for (kind, name) in targets.others {
         // In a dry run the workloads still use their secrets, so the schedulers would reject the
         // deletion.
-        if args.dry_run && is_secret(kind) {
+        if options.dry_run && is_secret(kind) {
             let kind = kind.singular();
             out.line(format_args!(
                 "{kind}/{name} deleted, unless another workload uses it (dry run)"
@@ -154,37 +188,40 @@ pub(crate) async fn run(
         }
 
         let other = ObjectSelection { kind, names: vec![name] };
-        exit_codes.push(delete_objects(&client, &other, options, out).await?.1);
+        exit_codes.push(delete_objects(client, &other, options, out).await?.exit_code);
     }
 
     // Workloads, nodes and namespaces disappear asynchronously, so they are reported only now.
-    if !args.dry_run {
-        report_when_deleted(&client, &deleted, args.wait, out).await?;
+    if !options.dry_run {
+        report_when_deleted(client, &main.deleted, wait, out).await?;
     }
 
     // A namespace can be deleted only once the volumes of its workloads are gone.
-    exit_codes.push(delete_and_wait(&client, &namespaces, options, args.wait, out).await?);
+    exit_codes.push(delete_and_wait(client, &targets.namespaces, options, wait, out).await?);
+    Ok(exit_codes)
+}
 
-    // `--volumes` also covers the volumes that an earlier deletion of the project has kept.
-    if let Some(project) = project.as_ref().filter(|_| args.volumes) {
-        let kept_volumes = project::kept_volumes(&client, project).await?;
-        exit_codes.push(
-            delete_objects(
-                &client,
-                &kept_volumes,
-                DeleteOptions { volumes: false, ..options },
-                out,
-            )
-            .await?
-            .1,
-        );
+/// Deletes what remains of a Compose project after the objects in its files: its namespace, and
+/// with `--volumes`, the volumes that an earlier deletion of the project has kept.
+async fn clean_up_project(
+    client: &Client,
+    project: &Project,
+    options: DeleteOptions,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let mut exit_code = ExitCode::SUCCESS;
+    if options.volumes {
+        let kept_volumes = project::kept_volumes(client, project).await?;
+        // The `volumes` option is only for deleting a workload.
+        let volume_options = DeleteOptions { volumes: false, ..options };
+        exit_code = delete_objects(client, &kept_volumes, volume_options, out).await?.exit_code;
     }
 
-    if let Some(project) = project.filter(|_| !args.dry_run) {
-        project::delete_namespace(&client, &project, out).await?;
+    if !options.dry_run {
+        project::delete_namespace(client, project, out).await?;
     }
 
-    Ok(exit_codes.into_iter().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS))
+    Ok(exit_code)
 }
 
 fn is_secret(kind: ObjectKind) -> bool {
@@ -201,13 +238,9 @@ async fn check_unambiguous(
 ) -> anyhow::Result<()> {
     let [first, second, ..] = args else { return Ok(()) };
     let Ok(kind) = first.parse::<ObjectKind>() else { return Ok(()) };
-    match object::get(
-        client,
-        ObjectKind::Workload,
-        &qualify(&first.to_ascii_lowercase(), namespace),
-    )
-    .await
-    {
+
+    let workload_name = qualify(&first.to_ascii_lowercase(), namespace);
+    match object::get(client, ObjectKind::Workload, &workload_name).await {
         Ok(_) => {
             let choices =
                 format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.singular());
@@ -223,50 +256,63 @@ async fn check_unambiguous(
 /// What `clusterctl delete` must delete, in order.
 struct Targets {
     /// The objects on the command line, or the manifests' workloads.
-    first: ObjectSelection,
+    main: ObjectSelection,
     /// The manifests' other objects. Secrets and configs are last, because the others may use them.
     others: Vec<(ObjectKind, String)>,
     namespaces: ObjectSelection,
 }
 
-/// Returns what to delete: the objects of `manifests` if `-f` was given, and otherwise those on the
-/// command line. For `--selector`, returns only the kind, and the caller looks up the names.
-fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyhow::Result<Targets> {
-    // Split the manifests' objects into the three groups. Without manifests, all are empty.
-    let defined = manifests.iter().flat_map(|manifests| &manifests.all);
-    let defined =
-        defined.map(|manifest| Ok((manifest.kind().parse()?, manifest.name().to_owned())));
-    let mut others: Vec<(ObjectKind, String)> = defined.collect::<Result<_, UsageError>>()?;
-    others.sort_by_key(|(kind, _)| is_secret(*kind));
-
-    let [workloads, namespaces] = [ObjectKind::Workload, ObjectKind::Namespace].map(|kind| {
-        let names =
-            others.extract_if(.., |(other, _)| *other == kind).map(|(_, name)| name).collect();
-        ObjectSelection { kind, names }
-    });
-    if manifests.is_some() {
-        return Ok(Targets { first: workloads, others, namespaces });
-    }
-    if args.compose != ComposeArgs::default() {
-        bail_usage!("--project-name, --profile and --env-file require -f");
-    }
-
-    let target = match (&args.selector, &args.target[..]) {
-        (None, words) => {
-            ObjectSelection::parse_with_default_kind(ObjectKind::Workload, words, namespace)?
+impl Targets {
+    /// Returns the objects that the manifests of `-f` define.
+    fn in_manifests(manifests: &Manifests) -> Result<Targets, UsageError> {
+        let mut workloads = Vec::new();
+        let mut others = Vec::new();
+        let mut namespaces = Vec::new();
+        for manifest in &manifests.all {
+            let name = manifest.name().to_owned();
+            match manifest.kind().parse::<ObjectKind>()? {
+                ObjectKind::Workload => workloads.push(name),
+                ObjectKind::Namespace => namespaces.push(name),
+                kind => others.push((kind, name)),
+            }
         }
-        (Some(_), []) => ObjectSelection { kind: ObjectKind::Workload, names: Vec::new() },
-        (Some(_), words) => ObjectSelection::parse(words, namespace)?,
-    };
-    if args.selector.is_some() && !target.names.is_empty() {
-        bail_usage!("names cannot be combined with --selector");
-    }
-    if args.force && target.kind != ObjectKind::Node {
-        bail_usage!("--force applies only to nodes");
-    }
-    if args.volumes && target.kind != ObjectKind::Workload {
-        bail_usage!("--volumes applies only to workloads");
+        others.sort_by_key(|(kind, _)| is_secret(*kind));
+
+        Ok(Targets {
+            main: ObjectSelection { kind: ObjectKind::Workload, names: workloads },
+            others,
+            namespaces: ObjectSelection { kind: ObjectKind::Namespace, names: namespaces },
+        })
     }
 
-    Ok(Targets { first: target, others, namespaces })
+    /// Returns the objects that the arguments name. For `--selector`, that is only their kind, and
+    /// the caller looks up the names.
+    fn on_command_line(args: &Args, namespace: &str) -> anyhow::Result<Targets> {
+        if args.compose != ComposeArgs::default() {
+            bail_usage!("--project-name, --profile and --env-file require -f");
+        }
+
+        let target = match (&args.selector, &args.target[..]) {
+            (None, words) => {
+                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, words, namespace)?
+            }
+            (Some(_), []) => ObjectSelection { kind: ObjectKind::Workload, names: Vec::new() },
+            (Some(_), words) => ObjectSelection::parse(words, namespace)?,
+        };
+        if args.selector.is_some() && !target.names.is_empty() {
+            bail_usage!("names cannot be combined with --selector");
+        }
+        if args.force && target.kind != ObjectKind::Node {
+            bail_usage!("--force applies only to nodes");
+        }
+        if args.volumes && target.kind != ObjectKind::Workload {
+            bail_usage!("--volumes applies only to workloads");
+        }
+
+        Ok(Targets {
+            main: target,
+            others: Vec::new(),
+            namespaces: ObjectSelection { kind: ObjectKind::Namespace, names: Vec::new() },
+        })
+    }
 }

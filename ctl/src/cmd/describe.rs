@@ -64,16 +64,16 @@ async fn describe_objects(
         }
 
         out.bytes(render::describe(&object, &related, unix_ms())?.as_bytes())?;
+
         // Usage and connections are best effort, and are left out if they can't be fetched.
-        out.bytes(usage(client, &object).await.unwrap_or_default().as_bytes())?;
+        if let Some(section) = usage_section(client, &object).await {
+            out.bytes(section.as_bytes())?;
+        }
         if kind == ObjectKind::Node
             && let Ok(routed) = connections::routed_through(client, name).await
         {
-            let routed = connections::summary(&routed);
-            out.line(format_args!(
-                "External connections: {}",
-                routed.unwrap_or_else(|| "none".into())
-            ))?;
+            let summary = connections::summary(&routed).unwrap_or_else(|| "none".into());
+            out.line(format_args!("External connections: {summary}"))?;
         }
     }
 
@@ -82,7 +82,7 @@ async fn describe_objects(
 
 /// Renders the CPU and memory usage and the recommended resource requests of a task, or of all
 /// tasks of a workload or node. Best effort: returns `None` on error.
-async fn usage(client: &Client, object: &Object) -> Option<String> {
+async fn usage_section(client: &Client, object: &Object) -> Option<String> {
     /// Maximum number of tasks in the usage table of `clusterctl describe`, which lists the busiest
     /// first.
     const MAX_USAGE_ROWS: usize = 20;

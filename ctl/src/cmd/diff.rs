@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crate::apply::compare;
+use crate::apply::print_diff;
 use crate::connection::Connection;
 use crate::manifest::ComposeArgs;
 use crate::output::Printer;
@@ -30,7 +30,7 @@ pub(crate) async fn run(
     connection: &Connection,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    match compare(&args.files, &args.compose, connection, out).await {
+    match print_diff(&args.files, &args.compose, connection, out).await {
         Ok(false) => Ok(ExitCode::SUCCESS),
         Ok(true) => Ok(ExitCode::from(1)),
         Err(error) => {

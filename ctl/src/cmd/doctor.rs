@@ -42,5 +42,5 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
 }
 
 fn row(finding: &Finding) -> Vec<String> {
-    vec![printable(&finding.topic, "").to_string(), printable(&finding.message, "").to_string()]
+    vec![printable(&finding.topic).to_string(), printable(&finding.message).to_string()]
 }

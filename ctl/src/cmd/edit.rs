@@ -72,6 +72,8 @@ pub(crate) async fn run(
     let object = manifest_of(&connection.client()?, kind, name).await?;
     let before = yaml(&object.for_people())?;
     let path = write_temp_manifest(name, &before)?;
+
+    // Even an editor that fails may have saved changes, so its error is returned only later.
     let editor_result = open_editor(&path).await;
 
     let after = std::fs::read_to_string(&path)
@@ -87,33 +89,40 @@ pub(crate) async fn run(
 
     // From here on, any failure keeps the file, so that the user's changes aren't lost.
     let applied = match editor_result {
-        Ok(()) => {
-            unless_interrupted(apply::run(&ApplyOptions::for_file(&path), connection, out)).await
-        }
+        Ok(()) => apply_file(&path, connection, out).await,
         Err(error) => Err(error),
     };
-    let applied = applied.and_then(|code| code.context("interrupted"));
-
-    match &applied {
-        Ok(_) => std::fs::remove_file(&path)?,
-        Err(_) => out.note(format_args!(
+    if applied.is_err() {
+        out.note(format_args!(
             "Your changes were saved to a file. Fix it, then run: clusterctl apply -f {}",
             path.display()
-        )),
+        ));
     }
+    let exit_code = applied?;
 
-    let code = applied?;
-
-    // `apply` has run without waiting: the changes are stored now, even if their rollout fails.
+    // The changes are stored now, even if their rollout fails.
+    std::fs::remove_file(&path)?;
     if !args.wait.is_enabled() || kind != ObjectKind::Workload {
-        return Ok(code);
+        return Ok(exit_code);
     }
 
     let client = connection.client()?;
     let goal = WaitGoal::after_apply(&client.get(name).await?);
     // The Ctrl-C handler of `open_editor` stays installed, so the signal must be handled here.
-    let ready = unless_interrupted(wait_until_ready(&client, vec![goal], out)).await?;
-    Ok(ready.map_or(ExitCode::from(EXIT_INTERRUPTED), |()| code))
+    match unless_interrupted(wait_until_ready(&client, vec![goal], out)).await? {
+        Some(()) => Ok(exit_code),
+        None => Ok(ExitCode::from(EXIT_INTERRUPTED)),
+    }
+}
+
+/// Applies a manifest without waiting for its rollout. Ctrl-C is an error.
+async fn apply_file(
+    path: &Path,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let options = ApplyOptions::for_file(path);
+    unless_interrupted(apply::run(&options, connection, out)).await?.context("interrupted")
 }
 
 async fn manifest_of(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<Json> {

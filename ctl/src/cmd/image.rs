@@ -164,29 +164,20 @@ pub(crate) async fn run(
         Command::Prune(args) => prune::run(args, client, out).await?,
         Command::Export(args) => return export::run(args, client, out).await,
         Command::Tag { source, target, output } => {
-            let request = TagImageRequest {
-                name: source.clone(),
-                target: target.clone(),
-                validate_only: false,
-            };
-
-            let image = client
-                .call(async |channel| {
-                    ImageServiceClient::new(channel).tag_image(request.clone()).await
-                })
-                .await?;
-            report(out, vec![image], "tagged", *output)?;
+            let image = tag(client, source, target).await?;
+            print_images(out, vec![image], "tagged", *output)?;
         }
         Command::Import { file, local, name, output } => {
             let images = match (file, local) {
                 (Some(file), _) => import(client, file, name, out).await?,
                 (None, Some(source)) => {
+                    // Without `--name`, the image keeps its local name.
                     let name = if name.is_empty() { source } else { name };
-                    vec![build::send_local(client, source, name, out).await?]
+                    vec![build::import_local(client, source, name, out).await?]
                 }
                 (None, None) => bail_usage!("FILE or --local is required"),
             };
-            report(out, images, "imported", *output)?;
+            print_images(out, images, "imported", *output)?;
         }
         Command::List { output } => {
             listing::print_all(client, ObjectKind::Image, Scope::All, *output, out).await?
@@ -194,16 +185,29 @@ pub(crate) async fn run(
         Command::Delete { references, dry_run } => {
             let images = ObjectSelection { kind: ObjectKind::Image, names: references.clone() };
             let options = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
-            return Ok(deletion::delete_objects(client, &images, options, out).await?.1);
+            return Ok(deletion::delete_objects(client, &images, options, out).await?.exit_code);
         }
     }
 
     Ok(ExitCode::SUCCESS)
 }
 
+/// Gives the image `source` the additional name `target`.
+async fn tag(client: &Client, source: &str, target: &str) -> anyhow::Result<Image> {
+    let request =
+        TagImageRequest { name: source.into(), target: target.into(), validate_only: false };
+    let call = async |channel| ImageServiceClient::new(channel).tag_image(request.clone()).await;
+    Ok(client.call(call).await?)
+}
+
 /// Prints the container images that a command produced. Human-readable output includes the verb
 /// `done`, such as "imported".
-fn report(out: &mut Printer, images: Vec<Image>, done: &str, format: Format) -> anyhow::Result<()> {
+fn print_images(
+    out: &mut Printer,
+    images: Vec<Image>,
+    done: &str,
+    format: Format,
+) -> anyhow::Result<()> {
     match format {
         Format::Table | Format::Wide => {
             for image in images {
@@ -213,9 +217,8 @@ fn report(out: &mut Printer, images: Vec<Image>, done: &str, format: Format) -> 
             }
         }
         Format::Data(_) | Format::Name => {
-            let single = images.len() == 1;
             let images: Vec<Object> = images.into_iter().map(Object::Image).collect();
-            out.objects(&images, style(format), single)?;
+            out.objects(&images, style(format))?;
         }
     }
 

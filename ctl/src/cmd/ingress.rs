@@ -20,7 +20,7 @@ use crate::output::{Printer, message_yaml};
 use crate::stream::container::{containers, next, open_streams};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};
 
-const INTERNAL_CA: &str = "/data/caddy/pki/authorities/local/root.crt";
+const INTERNAL_CA_PATH: &str = "/data/caddy/pki/authorities/local/root.crt";
 
 const ENABLE_HELP: &str = "\
 Examples:
@@ -131,15 +131,16 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
     let start =
         async |channel| IngressServiceClient::new(channel).enable_ingress(settings.clone()).await;
     if args.print {
-        return request::call(client, start, out, print_documents).await;
+        return request::call_and_follow(client, start, out, print_documents).await;
     }
 
     let follow =
         async |responses: Responses, out: &mut Printer| responses.results(client, out).await;
+    let mut results = request::call_and_follow(client, start, out, follow).await?;
 
     // The ingress's workload is applied last, after its namespace, secret and config.
     let Some(Applied::Workload(wire::PutWorkloadResponse { workload: Some(workload), .. })) =
-        request::call(client, start, out, follow).await?.pop()
+        results.pop()
     else {
         bail!("the scheduler's response has no workload");
     };
@@ -148,21 +149,17 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
         wait_until_ready(client, vec![WaitGoal::after_apply(&workload)], out).await?;
     }
 
-    let floating_ip = client
-        .find::<wire::Task>(&task())
-        .await?
-        .map(|task| task.floating_ip)
-        .filter(|ip| !ip.is_empty());
-
+    let task = client.find::<wire::Task>(&ingress_task_name()).await?;
+    let floating_ip = task.map(|task| task.floating_ip).filter(|ip| !ip.is_empty());
     match floating_ip {
         Some(address) => out.line(format_args!(
             "ingress enabled on {address}; point your hosts' DNS records at it"
         ))?,
-        // Without the wait, the task may just not have its floating IP yet, so no ports are named.
         None if args.wait.is_enabled() => out.line(format_args!(
             "ingress enabled on ports {} of every node",
             published_ports(&workload).join(" and ")
         ))?,
+        // Without the wait, the task may just not have its floating IP yet, so no ports are named.
         None => out.line("ingress enabled")?,
     }
 
@@ -209,18 +206,21 @@ async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
             .await?;
     }
 
-    let is_gone = |workload: Option<&wire::Workload>| workload.map_or(Break(()), |_| Continue(()));
-    let gone = async |_: &mut Printer| Ok(client.wait(WORKLOAD, is_gone).await?);
+    let until_gone = |workload: Option<&wire::Workload>| {
+        if workload.is_none() { Break(()) } else { Continue(()) }
+    };
+    let gone = async |_: &mut Printer| Ok(client.wait(WORKLOAD, until_gone).await?);
     with_timeout(client, "waiting for the ingress to stop", out, gone).await?;
-    Ok(out
-        .line(format_args!("ingress disabled; its certificates stay in volume {}/data", task()))?)
+
+    let task = ingress_task_name();
+    Ok(out.line(format_args!("ingress disabled; its certificates stay in volume {task}/data"))?)
 }
 
 /// Prints the root certificate of the ingress's internal CA, by running `cat` in its container.
 async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     let start = wire::ExecStart {
-        task: task(),
-        command: vec!["cat".into(), INTERNAL_CA.into()],
+        task: ingress_task_name(),
+        command: vec!["cat".into(), INTERNAL_CA_PATH.into()],
         ..Default::default()
     };
     let first = wire::ExecRequest { message: Some(exec_request::Message::Start(start)) };
@@ -230,11 +230,9 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     )?;
 
     loop {
-        match next(&mut responses)
-            .await?
-            .context("the ingress has closed the connection; try again")?
-            .message
-        {
+        let response = next(&mut responses).await?;
+        let response = response.context("the ingress has closed the connection; try again")?;
+        match response.message {
             Some(exec_response::Message::Stdout(bytes)) => out.bytes(&bytes)?,
             Some(exec_response::Message::ExitCode(0)) => return Ok(()),
             Some(exec_response::Message::ExitCode(_)) => {
@@ -248,6 +246,6 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     }
 }
 
-fn task() -> String {
+fn ingress_task_name() -> String {
     moved(&format!("{}-0", short(WORKLOAD)), NAMESPACE)
 }

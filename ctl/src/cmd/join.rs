@@ -9,7 +9,7 @@ use dray_pki::join::JoinToken;
 
 use crate::error::bail_usage;
 use crate::machine::settings::Settings;
-use crate::machine::setup::Setup;
+use crate::machine::setup::{AgentStart, Setup};
 use crate::machine::{InstallFlags, Machine};
 use crate::output::Printer;
 use crate::output::progress::step;
@@ -43,8 +43,9 @@ pub(crate) struct Args {
     misplaced: Option<String>,
 }
 
-/// Runs `clusterctl join`.
+/// Runs `clusterctl join`: installs Dray on this machine if necessary, and starts its node.
 pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    // The command takes no argument, so one that is given is probably the token.
     if args.misplaced.is_some() {
         bail_usage!(
             "pass the token on standard input or with --token-file, because `ps` shows arguments"
@@ -53,17 +54,18 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
 
     let token: JoinToken = read_token(args, out)?.parse()?;
     let machine = Machine::this().await?;
-    machine.check_cluster(Some(token.cluster_id()))?;
-    machine.prepare(&args.install, out).await?;
+    machine.check_in_no_cluster_except(Some(token.cluster_id()))?;
+    machine.install_and_check(&args.install, out).await?;
 
-    let setup =
-        Setup::new(&machine, &args.settings, token.schedulers().first().map(String::as_str))?;
-    let certificate_time_ms =
-        step(out, format!("joining cluster {}", token.cluster_id()), setup.join(&token)).await?;
+    let setup = Setup::for_join(&machine, &args.settings, &token)?;
+    let joining = setup.join(&token);
+    let agent_start = step(out, format!("joining cluster {}", token.cluster_id()), joining).await?;
 
-    // `join` returns `None` if the agent was already running, so there is nothing to wait for.
-    if let Some(time_ms) = certificate_time_ms.filter(|_| !args.no_wait) {
-        step(out, "waiting for the agent to connect".into(), setup.wait_for_agent(time_ms)).await?;
+    if let AgentStart::Started { certificate_time_ms } = agent_start
+        && !args.no_wait
+    {
+        let connecting = setup.wait_for_agent(certificate_time_ms);
+        step(out, "waiting for the agent to connect".into(), connecting).await?;
     }
 
     out.line(format_args!("node/{} joined", setup.name))?;

@@ -80,13 +80,15 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create { scheduler, reusable, name, ttl, labels } => {
-            let kind = match (scheduler, reusable) {
-                (true, _) => JoinTokenKind::Scheduler,
-                (_, true) => JoinTokenKind::Reusable,
-                _ => JoinTokenKind::Node,
+            let kind = if *scheduler {
+                JoinTokenKind::Scheduler
+            } else if *reusable {
+                JoinTokenKind::Reusable
+            } else {
+                JoinTokenKind::Node
             };
-            let (token, text) =
-                create_token(client, labels.request(kind, name.as_deref()), *ttl).await?;
+            let request = labels.token_request(kind, name.as_deref());
+            let (token, secret_text) = create_token(client, request, *ttl).await?;
 
             out.note(format_args!(
                 "join token {} expires at {}",
@@ -94,7 +96,7 @@ pub(crate) async fn run(
                 rfc3339(token.expires_at.ms())
             ));
 
-            out.line(text)?;
+            out.line(secret_text)?;
         }
         Command::List { output } => list(*output, client, out).await?,
         Command::Delete { id } => {

@@ -49,12 +49,12 @@ pub(crate) async fn run(
     };
 
     for label in &args.labels {
-        match (label.split_once('='), label.strip_suffix('-')) {
-            (Some((key, value)), _) => drop(request.set.insert(key.into(), value.into())),
-            (None, Some(key)) => request.remove.push(key.into()),
-            (None, None) => {
-                bail_usage!("invalid label {label:?}: must be KEY=VALUE or KEY-");
-            }
+        if let Some((key, value)) = label.split_once('=') {
+            request.set.insert(key.into(), value.into());
+        } else if let Some(key) = label.strip_suffix('-') {
+            request.remove.push(key.into());
+        } else {
+            bail_usage!("invalid label {label:?}: must be KEY=VALUE or KEY-");
         }
     }
 

@@ -33,29 +33,13 @@ pub(crate) struct Args {
 /// Runs `clusterctl leave`. Without `--yes`, only prints what it would do, and fails.
 pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let machine = Machine::this().await?;
-    let roles = [
-        (Role::Node, "the node and its containers", "volumes"),
-        (Role::Scheduler, "the scheduler", "backups"),
-    ];
+    let roles = match args.only {
+        Some(role) => vec![role],
+        None => vec![Role::Node, Role::Scheduler],
+    };
 
-    for (role, services, notable_data) in
-        roles.into_iter().filter(|(role, ..)| args.only.is_none_or(|only| only == *role))
-    {
-        let files = format!(
-            "its keys, and its data in {}, including {notable_data}",
-            machine.data_dir(role)
-        );
-        match (args.yes, args.keep_data) {
-            (false, true) => out.line(format_args!("would stop {services}"))?,
-            (false, false) => {
-                out.line(format_args!("would stop {services}, and delete {files}"))?
-            }
-            (true, true) => step(out, format!("stopping {services}"), machine.stop(role)).await?,
-            (true, false) => {
-                step(out, format!("stopping {services}, and deleting {files}"), machine.erase(role))
-                    .await?
-            }
-        }
+    for role in roles {
+        leave_role(&machine, role, args, out).await?;
     }
 
     if !args.yes {
@@ -64,4 +48,31 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Stops one role of the machine, and deletes its files unless `--keep-data` is given. Without
+/// `--yes`, only prints that.
+async fn leave_role(
+    machine: &Machine,
+    role: Role,
+    args: &Args,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let (services, notable_data) = match role {
+        Role::Node => ("the node and its containers", "volumes"),
+        Role::Scheduler => ("the scheduler", "backups"),
+    };
+    let data_dir = machine.data_dir(role);
+    let files = format!("its keys, and its data in {data_dir}, including {notable_data}");
+
+    if !args.yes {
+        let deletion = if args.keep_data { String::new() } else { format!(", and delete {files}") };
+        return Ok(out.line(format_args!("would stop {services}{deletion}"))?);
+    }
+
+    if args.keep_data {
+        step(out, format!("stopping {services}"), machine.stop(role)).await
+    } else {
+        step(out, format!("stopping {services}, and deleting {files}"), machine.erase(role)).await
+    }
 }

@@ -272,22 +272,14 @@ async fn bring_up(
 ) -> Result<()> {
     let start = Instant::now();
     let binaries = Binaries::next_to_current_exe()?;
-    if options.labels.is_some() && Cluster::open(dir)?.is_some() {
-        out.warning(
-            "--label takes effect when the agent restarts; use `clusterctl label node` to change \
-             a label immediately",
-        );
-    }
-
-    if (options.cpu.is_some() || options.memory.is_some()) && Cluster::open(dir)?.is_some() {
-        out.warning("--node-cpu and --node-memory take effect when the agents restart");
-    }
+    warn_about_delayed_options(dir, options, out)?;
 
     let mut waiting = Spinner::new(out);
     let mut on_progress = |text| waiting.set_message(out, text);
     let up = async {
         let cluster = Cluster::up(dir, options, &binaries, &mut on_progress).await?;
-        cluster.until_ready(timeout, &mut on_progress).await.map(|()| cluster)
+        cluster.until_ready(timeout, &mut on_progress).await?;
+        anyhow::Ok(cluster)
     };
     let cluster = up
         .await
@@ -300,17 +292,35 @@ async fn bring_up(
     let took = start.elapsed().as_secs_f64();
     out.note(format_args!("{schedulers} and {nodes} ready in {} ({took:.1}s)", dir.display()));
 
-    // Without flags, the user's next command would go to this connection's cluster.
-    if crate::context::resolve(Connection::default())
-        .is_ok_and(|connection| connection.local_dir().is_none())
-    {
+    warn_if_other_cluster_is_current(out);
+    Ok(())
+}
+
+/// Warns about options that the running agents of an existing cluster don't pick up.
+fn warn_about_delayed_options(dir: &Path, options: &UpOptions, out: &mut Printer) -> Result<()> {
+    if options.labels.is_some() && Cluster::open(dir)?.is_some() {
+        out.warning(
+            "--label takes effect when the agent restarts; use `clusterctl label node` to change \
+             a label immediately",
+        );
+    }
+
+    if (options.cpu.is_some() || options.memory.is_some()) && Cluster::open(dir)?.is_some() {
+        out.warning("--node-cpu and --node-memory take effect when the agents restart");
+    }
+
+    Ok(())
+}
+
+/// Warns if the user's next command, without flags, wouldn't go to the local cluster.
+fn warn_if_other_cluster_is_current(out: &mut Printer) {
+    let without_flags = crate::context::resolve(Connection::default());
+    if without_flags.is_ok_and(|connection| connection.local_dir().is_none()) {
         out.warning(
             "clusterctl is set to use another cluster; run `clusterctl context use default`, and \
              unset DRAY_SERVER",
         );
     }
-
-    Ok(())
 }
 
 fn take_down(dir: &Path, keep_data: bool, out: &mut Printer) -> Result<()> {

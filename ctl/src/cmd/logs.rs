@@ -63,7 +63,7 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    // In `docker logs`, `-n 20` means the last 20 lines.
+    // A numeric namespace is probably a mistake: in `docker logs`, `-n 20` means the last 20 lines.
     if namespace.parse::<u64>().is_ok() {
         out.note(format_args!(
             "-n selects a namespace; for the last lines, use --tail {namespace}"
@@ -78,7 +78,9 @@ pub(crate) async fn run(
 
     // Lines are prefixed with their task's name, unless the user has named a single task. A
     // selector always gets the prefixes, even if it matches only one.
-    if let ([task], Some(_)) = (&tasks[..], &args.task) {
+    if args.task.is_some()
+        && let [task] = &tasks[..]
+    {
         logs::print(task, &args.options, client, out).await?;
         return Ok(ExitCode::SUCCESS);
     }

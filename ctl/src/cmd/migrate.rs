@@ -247,10 +247,12 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     // The target is empty if the scheduler is to choose it.
     let target = &args.to;
-    let tasks = tasks(args, target, client, namespace).await?;
+    let tasks = tasks_to_migrate(args, target, client, namespace).await?;
     if tasks.is_empty() {
         out.note(format_args!("all selected tasks are already running on {target}"));
-        return show(args, Vec::new(), out);
+        // In a machine-readable format, this prints an empty list.
+        print_migrations(args, Vec::new(), out)?;
+        return Ok(ExitCode::SUCCESS);
     }
 
     if args.dry_run {
@@ -258,7 +260,7 @@ pub(crate) async fn run(
     }
 
     let started = start::start_migrations(args, &tasks, target, client).await?;
-    started.warn(out);
+    started.warn_about_refusals(out);
     let all_started = started.refused.is_empty();
     let exit_code = follow_or_show(args, started.migrations, client, out).await?;
     Ok(if all_started { exit_code } else { ExitCode::FAILURE })
@@ -272,24 +274,22 @@ async fn follow_or_show(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let is_machine_readable = !args.output.is_human_readable();
-    let follows = args.wait.is_enabled() && !migrations.is_empty();
-    if is_machine_readable && !follows {
-        return show(args, migrations, out);
-    }
-
-    if !is_machine_readable {
+    if args.output.is_human_readable() {
         for migration in &migrations {
+            let name = migration.name();
             let started = if args.wait.is_enabled() { "" } else { " started" };
-            out.line(format_args!(
-                "migration/{}{started}: {}",
-                migration.name(),
-                format_route(migration)
-            ))?;
+            out.line(format_args!("migration/{name}{started}: {}", format_route(migration)))?;
         }
     }
 
-    if follows { follow(args, &migrations, client, out).await } else { Ok(ExitCode::SUCCESS) }
+    if args.wait.is_enabled() && !migrations.is_empty() {
+        return follow(args, &migrations, client, out).await;
+    }
+
+    if !args.output.is_human_readable() {
+        print_migrations(args, migrations, out)?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Shows the progress of migrations until they finish, then prints the results.
@@ -308,21 +308,24 @@ async fn follow(
         Format::Table | Format::Wide => {
             wait::migration::print_summaries(client, &ended, args.output, out).await?
         }
-        Format::Data(_) | Format::Name => drop(show(args, ended, out)?),
+        Format::Data(_) | Format::Name => print_migrations(args, ended, out)?,
     }
 
     Ok(code)
 }
 
-fn show(args: &Args, migrations: Vec<Migration>, out: &mut Printer) -> anyhow::Result<ExitCode> {
+fn print_migrations(
+    args: &Args,
+    migrations: Vec<Migration>,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let objects: Vec<Object> = migrations.into_iter().map(Object::Migration).collect();
-    out.objects(&objects, style(args.output), objects.len() == 1)?;
-    Ok(ExitCode::SUCCESS)
+    out.objects(&objects, style(args.output))
 }
 
 /// Returns the names of the tasks to migrate. A label selector matches only running tasks that
 /// aren't already on the target node.
-async fn tasks(
+async fn tasks_to_migrate(
     args: &Args,
     target: &str,
     client: &Client,

@@ -105,14 +105,15 @@ pub(crate) async fn run(
                 "namespace/{name} already exists; change its quota with `clusterctl namespace set \
                  {name}`"
             );
-            put(args, Namespace::named(name), "created", client, out).await?;
+            put_with_quota(args, Namespace::named(name), "created", client, out).await?;
         }
         Command::Set(PutArgs { cpu: None, memory: None, disk: None, .. }) => {
             bail_usage!("nothing to set; specify --cpu, --memory or --disk");
         }
         // The etag of the fetched namespace guards against a concurrent change.
         Command::Set(args) => {
-            put(args, client.get(&args.name).await?, "configured", client, out).await?
+            let current = client.get(&args.name).await?;
+            put_with_quota(args, current, "configured", client, out).await?;
         }
         Command::List { output } => {
             listing::print_all(client, kind, Scope::All, *output, out).await?
@@ -127,23 +128,24 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes `namespace` with the limits that the flags set.
-async fn put(
+/// Writes `namespace` with the limits that the flags set, and reports it as `outcome`, such as
+/// "created".
+async fn put_with_quota(
     args: &PutArgs,
     mut namespace: Namespace,
-    done: &str,
+    outcome: &str,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let quota = namespace.spec.get_or_insert_default().quota.get_or_insert_default();
-    for (limit, flag) in [
-        (&mut quota.cpu, &args.cpu),
-        (&mut quota.memory, &args.memory),
-        (&mut quota.disk, &args.disk),
-    ] {
-        if let Some(value) = flag {
-            limit.clone_from(value);
-        }
+    if let Some(cpu) = &args.cpu {
+        quota.cpu.clone_from(cpu);
+    }
+    if let Some(memory) = &args.memory {
+        quota.memory.clone_from(memory);
+    }
+    if let Some(disk) = &args.disk {
+        quota.disk.clone_from(disk);
     }
 
     let request = PutNamespaceRequest {
@@ -158,7 +160,7 @@ async fn put(
         })
         .await?;
 
-    Ok(out.line(format_args!("namespace/{} {done}{}", args.name, dry_suffix(args.dry_run)))?)
+    Ok(out.line(format_args!("namespace/{} {outcome}{}", args.name, dry_suffix(args.dry_run)))?)
 }
 
 /// Validates a quantity. `none` becomes the empty string, which the API takes for unlimited.

@@ -107,23 +107,11 @@ pub(crate) async fn run(
             return resumable(async |out| remove::run(args, connection, out).await, out).await;
         }
         Command::Approve { node: name, claims, yes } => {
-            // Without `--claims` or `--yes`, the command only shows what the node claims. The node
-            // may be compromised, so that text is escaped.
             let claims = claims.clone().unwrap_or_default();
+            // Without `--claims` or `--yes`, the command only shows what the node claims.
             let validate_only = claims.is_empty() && !yes;
             let request = ApproveNodeRequest { name: name.clone(), claims, validate_only };
-            match &*printable(&approve(&connection.client()?, request).await?, "") {
-                "" => out.line(format_args!("node/{name} claims nothing that needs approval"))?,
-                claims if validate_only => {
-                    out.line(format_args!("node/{name} claims {claims}"))?;
-                    let claims = shlex::try_quote(claims)?;
-                    out.note(format_args!(
-                        "To approve this, run `clusterctl node approve {name} --claims {claims}`"
-                    ));
-                    return Ok(ExitCode::FAILURE);
-                }
-                claims => out.line(format_args!("node/{name} approved: {claims}"))?,
-            }
+            return approve(&connection.client()?, request, out).await;
         }
         Command::Off { nodes } => {
             for name in nodes {
@@ -140,8 +128,37 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Approves a node's claims, and prints them. If the request only validates, prints the command
+/// that approves them, and fails.
+async fn approve(
+    client: &Client,
+    request: ApproveNodeRequest,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let name = &request.name;
+    // The node may be compromised, so its claims are escaped.
+    let claims = printable(&request_approval(client, request.clone()).await?);
+
+    if claims.is_empty() {
+        out.line(format_args!("node/{name} claims nothing that needs approval"))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    if request.validate_only {
+        out.line(format_args!("node/{name} claims {claims}"))?;
+        let quoted = shlex::try_quote(&claims)?;
+        out.note(format_args!(
+            "To approve this, run `clusterctl node approve {name} --claims {quoted}`"
+        ));
+        return Ok(ExitCode::FAILURE);
+    }
+
+    out.line(format_args!("node/{name} approved: {claims}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Returns what was approved.
-async fn approve(client: &Client, request: ApproveNodeRequest) -> anyhow::Result<String> {
+async fn request_approval(client: &Client, request: ApproveNodeRequest) -> anyhow::Result<String> {
     Ok(client
         .call(async |channel| TrustServiceClient::new(channel).approve_node(request.clone()).await)
         .await?

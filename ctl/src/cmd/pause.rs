@@ -31,8 +31,26 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// Runs `clusterctl pause` or `clusterctl unpause`.
-pub(crate) async fn run(
+/// Runs `clusterctl pause`.
+pub(crate) async fn pause(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    set_all_paused(args, true, client, out).await
+}
+
+/// Runs `clusterctl unpause`.
+pub(crate) async fn unpause(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    set_all_paused(args, false, client, out).await
+}
+
+/// Pauses or unpauses the named tasks, one after another, and prints them.
+async fn set_all_paused(
     args: &Args,
     paused: bool,
     client: &Client,
@@ -40,19 +58,17 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
-        let task = set_paused(client, &only_task(client, name).await?, paused, out).await?;
+        let task_name = only_task(client, name).await?;
+        let task = set_paused(client, &task_name, paused, out).await?;
         if args.output.is_human_readable() {
-            out.line(format_args!(
-                "task/{} {}",
-                task.name(),
-                if paused { "paused" } else { "unpaused" }
-            ))?;
+            let outcome = if paused { "paused" } else { "unpaused" };
+            out.line(format_args!("task/{} {outcome}", task.name()))?;
         }
         tasks.push(Object::Task(task));
     }
 
     if !args.output.is_human_readable() {
-        out.objects(&tasks, style(args.output), tasks.len() == 1)?;
+        out.objects(&tasks, style(args.output))?;
     }
 
     Ok(ExitCode::SUCCESS)

@@ -86,9 +86,11 @@ pub(crate) async fn run(
     };
     let rebalance =
         async |channel| BalancerServiceClient::new(channel).rebalance(request.clone()).await;
+
+    // Unless this is a dry run, the scheduler has started the migrations of the plan it returns.
     let mut plan = client.call(rebalance).await?;
     if args.output.is_human_readable() {
-        show(out, args, &plan)?;
+        print_plan(out, args, &plan)?;
     }
 
     let started: Vec<Migration> =
@@ -113,16 +115,18 @@ pub(crate) async fn run(
     match args.output {
         Format::Table | Format::Wide => {}
         Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(&plan)))?,
-        Format::Name => started
-            .iter()
-            .try_for_each(|migration| out.line(format_args!("migration/{}", migration.name())))?,
+        Format::Name => {
+            for migration in &started {
+                out.line(format_args!("migration/{}", migration.name()))?;
+            }
+        }
     }
 
     Ok(code)
 }
 
 /// Prints the planned and the blocked migrations, and each node's load before and after them.
-fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<()> {
+fn print_plan(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<()> {
     let rows = plan.migrations.iter().filter_map(|planned| {
         let migration = planned.migration.as_ref()?;
         let name = if args.dry_run { String::new() } else { format!(" ({})", migration.name()) };
@@ -141,21 +145,18 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
     let loads = plan.nodes.iter().map(load_row);
     out.table(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads)?;
 
-    match (plan.migrations.len(), plan.blocked.len()) {
-        (0, 0) => {
-            out.line("\nno migrations planned: no task would benefit enough to justify the cost")?
-        }
-        (0, blocked) => out.line(format_args!(
+    let planned = plan.migrations.len();
+    if planned == 0 && plan.blocked.is_empty() {
+        out.line("\nno migrations planned: no task would benefit enough to justify the cost")?;
+    } else if planned == 0 {
+        out.line(format_args!(
             "\nno migrations planned: {} would benefit but cannot be migrated (listed above)",
-            count(blocked, "task")
-        ))?,
-        (planned, _) if planned == args.max_migrations as usize => {
-            out.note(format_args!(
-                "reached the limit of --max-migrations {planned}; more tasks may benefit from \
-                 migration"
-            ));
-        }
-        _ => {}
+            count(plan.blocked.len(), "task")
+        ))?;
+    } else if planned == args.max_migrations as usize {
+        out.note(format_args!(
+            "reached the limit of --max-migrations {planned}; more tasks may benefit from migration"
+        ));
     }
 
     Ok(())

@@ -16,6 +16,7 @@ use dray_model::image::{DOCKER_HUB, registry_name};
 use dray_proto::v1::registry_service_client::RegistryServiceClient;
 use dray_proto::v1::{LoginRegistryRequest, LogoutRegistryRequest, Registry, RegistrySettings};
 
+use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::error::bail_usage;
 use crate::output::{Format, Printer};
 use crate::render::view;
@@ -158,9 +159,9 @@ pub(crate) async fn run(
 async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let host = registry_name(&args.host);
     let (username, password) = match &args.username {
-        Some(username) => (username.clone(), password(args, out)?),
+        Some(username) => (username.clone(), read_password(args, out)?),
         None if args.from_docker => docker::credentials(&host)?,
-        None => Default::default(),
+        None => (String::new(), String::new()),
     };
     let outcome = if username.is_empty() { "configured" } else { "logged in" };
 
@@ -174,7 +175,8 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
         username,
         password,
     };
-    if settings == (RegistrySettings { host: host.clone(), ..Default::default() }) {
+    let only_host = RegistrySettings { host: host.clone(), ..Default::default() };
+    if settings == only_host {
         bail_usage!("no settings specified; use --username or another flag");
     }
 
@@ -186,7 +188,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
     let send =
         async |channel| RegistryServiceClient::new(channel).login_registry(request.clone()).await;
     let response = client
-        .call_with(RetryPolicy::FailFast, None, send)
+        .call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, send)
         .await
         .with_context(|| format!("failed to log in to {host}"))?;
 
@@ -200,7 +202,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
     Ok(out.line(format_args!("registry/{host} {outcome}"))?)
 }
 
-fn password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
+fn read_password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
     if args.password_stdin {
         let text = std::io::read_to_string(std::io::stdin())
             .context("failed to read the password from stdin")?;

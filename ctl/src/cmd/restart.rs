@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use dray_client::Client;
 
-use super::workloads;
+use super::workload_names;
 use crate::object::named_tasks;
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
-use crate::restart::{RestartOptions, restart_tasks, send};
+use crate::restart::{RestartOptions, restart_tasks, start_rolling_restart};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 
 const EXAMPLES: &str = "\
@@ -40,7 +40,7 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-/// Runs `clusterctl restart`.
+/// Runs `clusterctl restart`. The arguments name either tasks or workloads.
 pub(crate) async fn run(
     args: &Args,
     client: &Client,
@@ -54,8 +54,9 @@ pub(crate) async fn run(
     }
 
     let mut goals = Vec::new();
-    for name in &workloads(&args.target, namespace, "restarted")? {
-        let restarted = send(client, &client.get(name).await?, args.dry_run).await?;
+    for name in &workload_names(&args.target, namespace, "restarted")? {
+        let workload = client.get(name).await?;
+        let restarted = start_rolling_restart(client, &workload, args.dry_run).await?;
         goals.push(WaitGoal::for_workload(&restarted));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} restarting{dry}"))?;

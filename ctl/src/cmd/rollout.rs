@@ -189,15 +189,16 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     }
 
     let status = workload_status(workload);
-    let first = [first_revision(workload)];
-    let revisions = if status.revisions.is_empty() { &first[..] } else { &status.revisions };
+    // A workload that has never been updated has no history, so its only revision is derived.
+    let initial = [first_revision(workload)];
+    let revisions = if status.revisions.is_empty() { &initial[..] } else { &status.revisions };
 
     let rows = revisions.iter().map(|revision| history_row(status, revision, now_ms));
     out.table(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows)?;
 
     for revision in revisions {
-        if let Some(failure) =
-            revision.failure.as_ref().filter(|failure| !failure.last_logs.is_empty())
+        if let Some(failure) = &revision.failure
+            && !failure.last_logs.is_empty()
         {
             out.line(format_args!("\nrevision {}: {}", revision.number, describe(failure)))?;
         }

@@ -149,7 +149,7 @@ impl Args {
     }
 
     /// Refuses flags that contradict each other.
-    fn check(&self) -> Result<(), UsageError> {
+    fn check_flags(&self) -> Result<(), UsageError> {
         if self.is_service() && self.rm {
             bail_usage!("--rm can't remove a container that always restarts");
         }
@@ -190,10 +190,12 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    args.check()?;
+    args.check_flags()?;
 
-    let name = args.name().map_or_else(|| generate_name(args.image()), String::from);
-    let name = qualify(&name, namespace);
+    let name = match args.name() {
+        Some(name) => qualify(name, namespace),
+        None => qualify(&generate_name(args.image()), namespace),
+    };
     if client.get::<Workload>(&name).await.is_ok() {
         bail_usage!(
             "workload {name} already exists; choose another --name, or run `clusterctl delete {}`",
@@ -201,30 +203,44 @@ pub(crate) async fn run(
         );
     }
 
-    if let Err(why) = create(args, &name, client, out).await? {
+    if let Err(why) = create_workload(args, &name, client, out).await? {
         out.warning(format_args!("failed to start the container: {why}"));
         return Ok(ExitCode::from(EXIT_CANNOT_START));
     }
 
     if args.detach {
-        let started = async |out: &mut Printer| wait_until_started(client, &name, out).await;
-        if let Err(why) =
-            with_timeout(client, "waiting for the container to start", out, started).await?
-        {
-            out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
-            return Ok(ExitCode::from(EXIT_CANNOT_START));
-        }
+        run_detached(&name, client, out).await
+    } else {
+        run_attached(args, &name, client, out).await
+    }
+}
 
-        out.line(&name)?;
-        return Ok(ExitCode::SUCCESS);
+/// Waits until the container has started, and prints its workload's name.
+async fn run_detached(name: &str, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let waiting = async |out: &mut Printer| wait_until_started(client, name, out).await;
+    let started = with_timeout(client, "waiting for the container to start", out, waiting).await?;
+    if let Err(why) = started {
+        out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
+        return Ok(ExitCode::from(EXIT_CANNOT_START));
     }
 
-    let attached = unless_interrupted(attach(args, &name, client, out)).await;
+    out.line(name)?;
+    Ok(ExitCode::SUCCESS)
+}
 
-    // The workload is deleted after an error or Ctrl-C, and with `--rm`. An interactive one is
-    // deleted too, because its container would sleep forever.
-    if !matches!(&attached, Ok(Some(_))) || args.rm || args.is_interactive() {
-        remove(client, &name, out).await;
+/// Attaches to the container until it exits, and then deletes its workload unless that should stay.
+async fn run_attached(
+    args: &Args,
+    name: &str,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let attached = unless_interrupted(attach(args, name, client, out)).await;
+
+    // An interactive workload is always deleted, because its container would sleep forever.
+    let has_failed_or_was_interrupted = matches!(attached, Err(_) | Ok(None));
+    if has_failed_or_was_interrupted || args.rm || args.is_interactive() {
+        delete_workload(client, name, out).await;
     }
 
     Ok(attached?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
@@ -232,23 +248,25 @@ pub(crate) async fn run(
 
 /// Pulls the image and creates the job. The inner error is the reason why the cluster refused the
 /// container.
-async fn create(
+async fn create_workload(
     args: &Args,
     name: &str,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<Result<(), String>> {
-    let job = Definition::Workload(Workload { spec: Some(spec(args)?), ..Workload::named(name) });
-    let results = match apply::request::send(client, [job], ApplyRequest::default(), out).await {
-        Err(error)
-            if error.downcast_ref().and_then(CallError::code)
-                == Some(tonic::Code::InvalidArgument) =>
-        {
-            // The error names a field of the request's only document, which the user never saw.
-            return Ok(Err(error.to_string().replace("documents[0].", "")));
-        }
-        results => results?,
-    };
+    let job = Definition::Workload(Workload {
+        spec: Some(workload_spec(args)?),
+        ..Workload::named(name)
+    });
+    let results =
+        match apply::request::apply_objects(client, [job], ApplyRequest::default(), out).await {
+            Ok(results) => results,
+            Err(error) if is_invalid_argument(&error) => {
+                // The error names a field of the request's only document, which the user never saw.
+                return Ok(Err(error.to_string().replace("documents[0].", "")));
+            }
+            Err(error) => return Err(error),
+        };
 
     if let [Applied::Workload(applied)] = &results[..] {
         for warning in applied.warnings.iter() {
@@ -257,6 +275,10 @@ async fn create(
     }
 
     Ok(Ok(()))
+}
+
+fn is_invalid_argument(error: &anyhow::Error) -> bool {
+    error.downcast_ref().and_then(CallError::code) == Some(tonic::Code::InvalidArgument)
 }
 
 /// Streams the container's output until it exits, and returns its exit code.
@@ -273,38 +295,50 @@ async fn attach(
     }
 
     if args.is_interactive() {
-        let default_shell = || vec!["sh".to_owned()];
-        let argv: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
-        let command = if argv.is_empty() { default_shell() } else { argv };
-        let start = wire::ExecStart {
-            task,
-            command,
-            stdin: args.stdin,
-            tty: args.tty,
-            ..Default::default()
-        };
-        return exec::run(start, client, out).await;
+        exec_command(args, task, client, out).await
+    } else {
+        follow_logs(&task, client, out).await
+    }
+}
+
+/// Runs the user's command, by default a shell, in a container that only sleeps.
+async fn exec_command(
+    args: &Args,
+    task: String,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let mut command: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
+    if command.is_empty() {
+        command.push("sh".to_owned());
     }
 
-    // Follow the logs until they end. The task may be deleted by then, so a watch records its exit
-    // status meanwhile.
+    let start =
+        wire::ExecStart { task, command, stdin: args.stdin, tty: args.tty, ..Default::default() };
+    exec::run(start, client, out).await
+}
+
+/// Prints a task's logs until they end, and returns its container's exit code.
+async fn follow_logs(task: &str, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    // The task may be deleted by the end of its logs, so a watch records its exit status meanwhile.
     let follow = LogOptions::following();
-    let mut last_exit = None;
+    let mut watched_exit = None;
     // Cancel-safe: the watch stores each exit status as soon as it sees it.
     tokio::select! {
-        followed = logs::print(&task, &follow, client, out) => followed?,
-        never = watch_exit(client, &task, &mut last_exit) => match never {},
+        followed = logs::print(task, &follow, client, out) => followed?,
+        never = watch_exit(client, task, &mut watched_exit) => match never {},
     };
 
-    let code = match client.find::<Task>(&task).await? {
+    let exit = match client.find::<Task>(task).await? {
         // A checkpoint has stopped the task, which is no failure.
-        Some(ended) if !ended.suspended_by.is_empty() => Some(0),
-        ended => ended.and_then(|ended| ended.last_exit).or(last_exit).map(|exit| exit.code),
+        Some(ended) if !ended.suspended_by.is_empty() => return Ok(ExitCode::SUCCESS),
+        Some(ended) => ended.last_exit.or(watched_exit),
+        None => watched_exit,
     };
-    let code = code.with_context(|| {
+    let exit = exit.with_context(|| {
         format!("task/{task} was stopped or deleted before its node reported an exit code")
     })?;
-    Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
+    Ok(ExitCode::from(u8::try_from(exit.code).unwrap_or(u8::MAX)))
 }
 
 /// Watches a task and records its exit status, which can't be queried once the task is deleted.
@@ -339,7 +373,7 @@ async fn wait_until_started(
 }
 
 /// Deletes the workload, which stops the container and removes its logs. Failure is only a warning.
-async fn remove(client: &Client, name: &str, out: &mut Printer) {
+async fn delete_workload(client: &Client, name: &str, out: &mut Printer) {
     let target = ObjectSelection { kind: ObjectKind::Workload, names: vec![name.to_owned()] };
     let how = deletion::DeleteOptions { ignore_not_found: true, ..Default::default() };
     if let Err(error) = deletion::delete_quietly(client, &target, how).await {
@@ -352,45 +386,10 @@ async fn remove(client: &Client, name: &str, out: &mut Printer) {
 }
 
 /// Translates the flags into the spec of a workload with one container.
-fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
-    let limits = wire::Quantities {
-        cpu: args.cpus.map(|cpu| cpu.to_string()).unwrap_or_default(),
-        memory: args.memory.map(|memory| memory.to_string()).unwrap_or_default(),
-        pids: None,
-    };
-
-    // With `-i` or `-t` and without `-d`, the user's command runs through `exec` instead, which
-    // also gets stdin and the TTY.
+fn workload_spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
     let only_sleeps = args.is_interactive();
-    let mut container = wire::Container {
-        name: "main".into(),
-        image: args.image().into(),
-        image_pull_policy: args.pull.into(),
-        stdin: args.stdin && args.detach,
-        tty: args.tty && args.detach,
-        command: if only_sleeps {
-            IDLE_COMMAND.map(String::from).to_vec()
-        } else {
-            args.entrypoint.iter().cloned().collect()
-        },
-        args: if only_sleeps { Vec::new() } else { args.command.clone() },
-        env: docker::environment(&args.env_file, &args.env)?,
-        working_dir: args.workdir.clone().unwrap_or_default(),
-        user: args.user.clone().unwrap_or_default(),
-        ports: args.publish.clone(),
-        resources: Some(wire::Resources { requests: None, limits: Some(limits) }),
-        ..Default::default()
-    };
-
-    for mount in &args.volume {
-        match mount {
-            Mount::Volume(volume) => container.volumes.push(volume.clone()),
-            Mount::HostPath(path) => container.host_paths.push(path.clone()),
-        }
-    }
-
     let template = wire::Template {
-        containers: vec![container],
+        containers: vec![container_spec(args)?],
         restart: Some(args.restart),
         // PID 1 ignores signals for which it has no handler, so `sleep` needs SIGKILL.
         stop_signal: if only_sleeps { "KILL".into() } else { String::new() },
@@ -409,6 +408,49 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         r#type: WorkloadType::Job.into(),
         template: Some(template),
         job: Some(wire::JobPolicy { ttl_after_finished: duration(ttl), ..Default::default() }),
+        ..Default::default()
+    })
+}
+
+fn container_spec(args: &Args) -> anyhow::Result<wire::Container> {
+    // With `-i` or `-t` and without `-d`, the user's command runs through `exec` instead, which
+    // also gets stdin and the TTY.
+    let (command, arguments) = if args.is_interactive() {
+        (IDLE_COMMAND.map(String::from).to_vec(), Vec::new())
+    } else {
+        (args.entrypoint.iter().cloned().collect(), args.command.clone())
+    };
+
+    let limits = wire::Quantities {
+        cpu: args.cpus.map(|cpu| cpu.to_string()).unwrap_or_default(),
+        memory: args.memory.map(|memory| memory.to_string()).unwrap_or_default(),
+        pids: None,
+    };
+
+    let mut volumes = Vec::new();
+    let mut host_paths = Vec::new();
+    for mount in &args.volume {
+        match mount {
+            Mount::Volume(volume) => volumes.push(volume.clone()),
+            Mount::HostPath(path) => host_paths.push(path.clone()),
+        }
+    }
+
+    Ok(wire::Container {
+        name: "main".into(),
+        image: args.image().into(),
+        image_pull_policy: args.pull.into(),
+        stdin: args.stdin && args.detach,
+        tty: args.tty && args.detach,
+        command,
+        args: arguments,
+        env: docker::environment(&args.env_file, &args.env)?,
+        working_dir: args.workdir.clone().unwrap_or_default(),
+        user: args.user.clone().unwrap_or_default(),
+        ports: args.publish.clone(),
+        resources: Some(wire::Resources { requests: None, limits: Some(limits) }),
+        volumes,
+        host_paths,
         ..Default::default()
     })
 }
@@ -451,7 +493,7 @@ mod tests {
         let command = <Args as clap::Args>::augment_args(clap::Command::new("run"));
         let matches = command.try_get_matches_from(line.split(' '))?;
         let args = <Args as clap::FromArgMatches>::from_arg_matches(&matches)?;
-        args.check()?;
+        args.check_flags()?;
         Ok(args)
     }
 
@@ -471,7 +513,8 @@ mod tests {
             ("on-failure:5", WorkloadType::Job, RestartMode::OnFailure, Some(5)),
             ("unless-stopped", WorkloadType::Service, RestartMode::Always, None),
         ] {
-            let spec = spec(&parse(&format!("run -d --restart {restart} app")).unwrap()).unwrap();
+            let spec =
+                workload_spec(&parse(&format!("run -d --restart {restart} app")).unwrap()).unwrap();
             let policy = spec.template.as_ref().unwrap().restart.unwrap();
 
             assert_eq!((spec.r#type(), policy.mode(), policy.retries), (kind, mode, retries));

@@ -6,7 +6,7 @@ use dray_client::{Client, request_id};
 use dray_proto::v1::ScaleWorkloadRequest;
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 
-use super::workloads;
+use super::workload_names;
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
@@ -45,7 +45,7 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let mut goals = Vec::new();
-    for name in &workloads(&args.target, namespace, "scaled")? {
+    for name in &workload_names(&args.target, namespace, "scaled")? {
         let request = ScaleWorkloadRequest {
             name: name.clone(),
             replicas: Some(args.replicas),
@@ -57,7 +57,9 @@ pub(crate) async fn run(
             WorkloadServiceClient::new(channel).scale_workload(request.clone()).await
         };
         let scaled = client.call(scale).await?;
-        goals.extend(scaled.workload.as_ref().map(WaitGoal::replica_count));
+        if let Some(workload) = &scaled.workload {
+            goals.push(WaitGoal::replica_count(workload));
+        }
 
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;

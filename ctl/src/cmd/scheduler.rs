@@ -9,7 +9,7 @@ use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 
 use crate::cluster_status::best_status;
 use crate::connection::Connection;
-use crate::membership::{finish_adding, remove};
+use crate::membership::{finish_adding, remove_scheduler};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer};
 use crate::render::status::print_schedulers;
@@ -78,11 +78,11 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::List { output } => {
-            let (_, status) = best_status(&connection.client()?).await?;
+            let status = best_status(&connection.client()?).await?;
             print_schedulers(out, &status, output)?;
         }
         Command::Add { address } => add(address.to_string(), args.dry_run, connection, out).await?,
-        Command::Remove { id } => remove(id, args.dry_run, connection, out).await?,
+        Command::Remove { id } => remove_scheduler(id, args.dry_run, connection, out).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -131,39 +131,51 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let object_kind = object::ObjectKind::of_secret(kind);
 
-    // `create` and `set` differ only in their mode, and continue below. The others return here.
-    let (args, mode) = match &args.command {
-        Command::Create(put) => (put, PutMode::Create),
-        Command::Set { put, replace: true } => (put, PutMode::Replace),
-        Command::Set { put, replace: false } => (put, PutMode::Merge),
+    match &args.command {
+        Command::Create(put) => store(kind, put, PutMode::Create, client, out).await,
+        Command::Set { put, replace } => {
+            let mode = if *replace { PutMode::Replace } else { PutMode::Merge };
+            store(kind, put, mode, client, out).await
+        }
         Command::List { output, scope } => {
-            return listing::print_all(client, object_kind, scope.or(namespace), *output, out)
-                .await
-                .map(|()| ExitCode::SUCCESS);
+            listing::print_all(client, object_kind, scope.or(namespace), *output, out).await?;
+            Ok(ExitCode::SUCCESS)
         }
         Command::Show { reference } => {
-            return show(SecretRef::new(kind, reference), client, out).await;
+            print_value(SecretRef::new(kind, reference), client, out).await
         }
         Command::Delete { names } => {
-            let target = ObjectSelection { kind: object_kind, names: names.clone() };
-            return Ok(deletion::delete_objects(client, &target, DeleteOptions::default(), out)
-                .await?
-                .1);
+            let objects = ObjectSelection { kind: object_kind, names: names.clone() };
+            let outcome =
+                deletion::delete_objects(client, &objects, DeleteOptions::default(), out).await?;
+            Ok(outcome.exit_code)
         }
-    };
-    let stored = put(client, kind, args, args.values.read()?, mode).await;
+    }
+}
+
+/// Runs `create` or `set`: stores the values that the flags name, and prints the result.
+async fn store(
+    kind: SecretKind,
+    args: &PutArgs,
+    mode: PutMode,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let entries = args.values.read()?;
+    let stored = request_put(client, kind, args, entries, mode).await;
     let stored = stored.with_context(|| format!("failed to store the values of {}", args.name))?;
 
     if args.output.is_human_readable() {
         stored.report(args.dry_run, out)?;
     } else {
-        out.objects(&[stored.object], style(args.output), true)?;
+        out.objects(&[stored.object], style(args.output))?;
     }
 
     Ok(ExitCode::SUCCESS)
 }
 
-async fn put(
+/// Sends the entries of a secret or a config, each kind to its own service.
+async fn request_put(
     client: &Client,
     kind: SecretKind,
     args: &PutArgs,
@@ -192,7 +204,12 @@ async fn put(
     }
 }
 
-async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+/// Prints the raw value of one key of a secret or config.
+async fn print_value(
+    source: SecretRef,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let SecretId { kind, name } = source.id;
     let Some(key) = source.key.filter(|key| !key.is_empty()) else {
         bail_usage!(
@@ -217,7 +234,10 @@ async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::
             }
         }
     };
-    for value in client.call(reveal).await?.values.values() {
+    let revealed = client.call(reveal).await?;
+
+    // The response is a map, which has only the requested key.
+    for value in revealed.values.values() {
         out.bytes(value)?;
     }
 

@@ -65,9 +65,10 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let Command::Image(args) = &args.command;
 
+    // The write fails if somebody else changes the workload after it was read. Then start over.
     let mut attempt = 1;
     let response = loop {
-        match write(args, client, out).await {
+        match update_images(args, client, out).await {
             Err(error) if attempt < WRITE_ATTEMPTS && is_conflict(&error) => attempt += 1,
             written => break written?,
         }
@@ -84,7 +85,7 @@ pub(crate) async fn run(
 }
 
 /// Reads the workload, and applies it with the new images and the etag that it had.
-async fn write(
+async fn update_images(
     args: &ImageArgs,
     client: &Client,
     out: &mut Printer,
@@ -97,7 +98,8 @@ async fn write(
 
     let failure = format!("failed to update workload/{}", workload.name());
     let options = ApplyRequest { validate_only: args.dry_run, ..Default::default() };
-    let results = request::send(client, [Definition::Workload(workload)], options, out).await;
+    let results =
+        request::apply_objects(client, [Definition::Workload(workload)], options, out).await;
     match results.context(failure)?.pop() {
         Some(Applied::Workload(response)) => Ok(response),
         _ => anyhow::bail!("the scheduler's response has no workload"),

@@ -72,7 +72,7 @@ pub(crate) async fn run(
     let client = connection.client()?;
 
     // Fail before printing a link if the console isn't installed, or the cluster refuses the user.
-    dray_rest::console::dir().map_err(|message| anyhow!(message))?;
+    let _console_dir = dray_rest::console::dir().map_err(|message| anyhow!(message))?;
     let identify =
         async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
     let user = client.call(identify).await?.user;
@@ -84,19 +84,15 @@ pub(crate) async fn run(
     let address = listener.local_addr()?;
 
     let (token_sender, token_receiver) = watch::channel(new_token());
-    // Whatever has used a fixed port before, such as a forwarded task, may have left a service
-    // worker on that origin, which could steal the token. A random host name is a new origin.
-    let host = match args.port {
-        Some(_) => format!("{:.12}.localhost:{}", new_token(), address.port()),
-        None => address.to_string(),
-    };
-    let link = || format!("http://{host}/ui/#token={}", *token_sender.borrow());
+    let host = if args.port.is_some() { random_host(address.port()) } else { address.to_string() };
+    let current_link = || format!("http://{host}/ui/#token={}", *token_sender.borrow());
+
     let mut terminated = signal(SignalKind::terminate())?;
-    out.line(link())?;
+    out.line(current_link())?;
     out.note(format_args!("This link opens the console as user {user}. Press Ctrl-C to stop"));
 
     // The browser opens a temporary file, which is deleted when this variable is dropped.
-    let _redirect_file = if args.no_browser { None } else { open_browser(&link()) };
+    let _redirect_file = if args.no_browser { None } else { open_browser(&current_link()) };
     tokio::spawn(axum::serve(listener, router(client, token_receiver)).into_future());
 
     // Replace the token whenever it expires, until the command is stopped.
@@ -104,11 +100,20 @@ pub(crate) async fn run(
         tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
             _ = terminated.recv() => return Ok(ExitCode::SUCCESS),
-            () = tokio::time::sleep(args.ttl) => token_sender.send_replace(new_token()),
-        };
+            () = tokio::time::sleep(args.ttl) => {}
+        }
+
+        token_sender.send_replace(new_token());
         out.note("The link has expired. Paste this one into the console:");
-        out.line(link())?;
+        out.line(current_link())?;
     }
+}
+
+/// Returns a random host name on loopback, with `port`. Whatever has used a fixed port before, such
+/// as a forwarded task, may have left a service worker on that origin, which could steal the token.
+/// A random host name is a new origin.
+fn random_host(port: u16) -> String {
+    format!("{:.12}.localhost:{port}", new_token())
 }
 
 fn new_token() -> String {

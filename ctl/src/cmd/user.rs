@@ -107,12 +107,12 @@ pub(crate) async fn run(
     match &args.command {
         Command::Add { user, token } => add(user, token, connection, out).await?,
         Command::Set(args) => {
-            args.check_scope(connection)?;
+            args.check_no_namespace_flag(connection)?;
             if args.roles.is_empty() && args.allow_certificate.is_none() {
                 bail_usage!("nothing to set; specify --role or --allow-certificate");
             }
             // The etag of the fetched user guards against a concurrent change.
-            put(args, client.get(&args.name).await?, client).await?;
+            put_user(args, client.get(&args.name).await?, client).await?;
             out.line(format_args!("user/{} configured{}", args.name, dry_suffix(args.dry_run)))?;
         }
         Command::List { output } => {
@@ -120,7 +120,9 @@ pub(crate) async fn run(
         }
         Command::Delete { names } => {
             let target = ObjectSelection { kind, names: names.clone() };
-            return Ok(deletion::delete_objects(client, &target, Default::default(), out).await?.1);
+            let outcome =
+                deletion::delete_objects(client, &target, Default::default(), out).await?;
+            return Ok(outcome.exit_code);
         }
     }
 
@@ -130,7 +132,7 @@ pub(crate) async fn run(
 impl PutArgs {
     /// Refuses `--role operator -n shop`, which looks like a role in one namespace, but would apply
     /// in all.
-    fn check_scope(&self, connection: &Connection) -> anyhow::Result<()> {
+    fn check_no_namespace_flag(&self, connection: &Connection) -> anyhow::Result<()> {
         if let Some(namespace) = &connection.namespace {
             bail_usage!(
                 "users are in no namespace; to restrict a role of {}, write --role \
@@ -150,27 +152,27 @@ async fn add(
     connection: &Connection,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    args.check_scope(connection)?;
+    args.check_no_namespace_flag(connection)?;
     let name = &args.name;
     let client = &connection.client()?;
     let token_hint = format!("`clusterctl token create {name} -o context` prints a context");
     ensure!(client.find::<User>(name).await?.is_none(), "user/{name} already exists; {token_hint}");
-    put(args, User::named(name), client).await?;
+    put_user(args, User::named(name), client).await?;
     out.note(format_args!("user/{name} created{}", dry_suffix(args.dry_run)));
 
     if args.dry_run {
         return Ok(());
     }
 
-    let context = async {
-        context_of(name, token.create(name, client, out).await?, client, &connection.server).await
-    }
-    .await;
-    out.yaml(&context.with_context(|| format!("user/{name} has no token yet; {token_hint}"))?)
+    let has_no_token = || format!("user/{name} has no token yet; {token_hint}");
+    let created = token.create(name, client, out).await.with_context(has_no_token)?;
+    let context =
+        context_of(name, created, client, &connection.server).await.with_context(has_no_token)?;
+    out.yaml(&context)
 }
 
 /// Writes `user` with what the flags set.
-async fn put(args: &PutArgs, mut user: User, client: &Client) -> anyhow::Result<()> {
+async fn put_user(args: &PutArgs, mut user: User, client: &Client) -> anyhow::Result<()> {
     let spec = user.spec.get_or_insert_default();
     if !args.roles.is_empty() {
         spec.roles = args.roles.iter().map(ToString::to_string).collect();

@@ -184,6 +184,7 @@ fn unless_dash(file: Option<&Path>) -> Option<&Path> {
     file.filter(|path| *path != Path::new("-"))
 }
 
+/// Runs `clusterctl volume failover`: makes a task use the replicas of its volumes.
 async fn failover(
     task: &str,
     dry_run: bool,
@@ -196,13 +197,13 @@ async fn failover(
         validate_only: dry_run,
     };
 
-    let done = client
+    let failed_over = client
         .call(async |channel| {
             VolumeServiceClient::new(channel).failover_volumes(request.clone()).await
         })
         .await?;
 
-    for volume in done.items {
+    for volume in failed_over.items {
         let name = volume.name();
         let node = &volume.node;
         out.line(format_args!("volume/{name} failed over to {node}{}", dry_suffix(dry_run)))?;

@@ -55,27 +55,13 @@ enum Condition {
 
 /// Runs `clusterctl wait`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Result<ExitCode> {
-    // Fetch each task's initial state, against which the condition is judged.
-    let mut tasks = Vec::new();
-    for name in &args.tasks {
-        if args.condition != Condition::Delete {
-            tasks.push(client.get(&only_task(client, name).await?).await?);
-            continue;
-        }
-
-        // A task that doesn't exist counts as deleted already, so it is no error.
-        match TaskOrWorkload::parse(name)? {
-            TaskOrWorkload::Task(name) => tasks.extend(client.find::<Task>(&name).await?),
-            TaskOrWorkload::Workload(name) => tasks.extend(tasks_of(client, &name).await?),
-        }
-    }
-
+    let tasks = initial_tasks(args, client).await?;
     let judge = |initial: &Task, current: Option<&Task>| outcome(args.condition, initial, current);
-
     let exit_codes = with_timeout(client, "waiting for the condition", out, async |out| {
         wait_for_tasks(client, &tasks, judge, out).await
     })
     .await?;
+
     match args.output {
         ReportFormat::Table => {
             // Only `--for exit` yields exit codes, so the other conditions print nothing.
@@ -93,6 +79,24 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Fetches the named tasks in their initial state, against which the condition is judged.
+async fn initial_tasks(args: &Args, client: &Client) -> Result<Vec<Task>> {
+    let mut tasks = Vec::new();
+    for name in &args.tasks {
+        if args.condition == Condition::Delete {
+            // A task that doesn't exist counts as deleted already, so it is no error.
+            match TaskOrWorkload::parse(name)? {
+                TaskOrWorkload::Task(name) => tasks.extend(client.find::<Task>(&name).await?),
+                TaskOrWorkload::Workload(name) => tasks.extend(tasks_of(client, &name).await?),
+            }
+        } else {
+            let task_name = only_task(client, name).await?;
+            tasks.push(client.get::<Task>(&task_name).await?);
+        }
+    }
+    Ok(tasks)
 }
 
 /// Returns `None` until the condition is met, and then the exit code, if the condition has one.

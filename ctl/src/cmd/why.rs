@@ -48,31 +48,7 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let subject =
-        match ObjectSelection::parse_with_default_kind(ObjectKind::Task, &args.subject, namespace)?
-        {
-            ObjectSelection { kind: ObjectKind::Node, names } if names.len() == 1 => {
-                Subject::Node(names.concat())
-            }
-            ObjectSelection { kind: ObjectKind::Task, names } if names.len() == 1 => {
-                // A bare name is parsed as a task's, but means the node if one has that name. With
-                // an explicit kind, as in `task web-0` or `task/web-0`, `word` has a slash.
-                let word = args.subject.join("/");
-                let is_node = !word.contains('/')
-                    && object::get(client, ObjectKind::Node, &word).await.is_ok();
-                if is_node {
-                    Subject::Node(word)
-                } else {
-                    Subject::Task(only_task(client, &names[0]).await?)
-                }
-            }
-            ObjectSelection { kind: ObjectKind::Workload, names } if names.len() == 1 => {
-                Subject::Task(only_task(client, &format!("workload/{}", names[0])).await?)
-            }
-            ObjectSelection { .. } => {
-                bail_usage!("exactly one task or node is required");
-            }
-        };
+    let subject = find_subject(&args.subject, namespace, client).await?;
     let request = ExplainRequest { subject: Some(subject) };
     let explained = client
         .call(async |channel| BalancerServiceClient::new(channel).explain(request.clone()).await)
@@ -91,4 +67,30 @@ pub(crate) async fn run(
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the task or node that the arguments name. A workload stands for its only task.
+async fn find_subject(
+    words: &[String],
+    namespace: &str,
+    client: &Client,
+) -> anyhow::Result<Subject> {
+    // A bare name is parsed as a task's, but means the node if one has that name.
+    let selection = ObjectSelection::parse_with_default_kind(ObjectKind::Task, words, namespace)?;
+    match (selection.kind, &selection.names[..]) {
+        (ObjectKind::Node, [node]) => Ok(Subject::Node(node.clone())),
+        (ObjectKind::Task, [task]) => {
+            if let [word] = words
+                && !word.contains('/')
+                && object::get(client, ObjectKind::Node, word).await.is_ok()
+            {
+                return Ok(Subject::Node(word.clone()));
+            }
+            Ok(Subject::Task(only_task(client, task).await?))
+        }
+        (ObjectKind::Workload, [workload]) => {
+            Ok(Subject::Task(only_task(client, &format!("workload/{workload}")).await?))
+        }
+        _ => bail_usage!("exactly one task or node is required"),
+    }
 }

@@ -57,27 +57,7 @@ pub(crate) async fn build(
     // Track the image by ID: its name may resolve to a different image, for example during
     // concurrent builds.
     let id_file = AnonymousFile::new()?;
-    let mut buildah = Command::new("buildah");
-    // The OCI format would drop HEALTHCHECK and SHELL.
-    buildah.args(["build", "--format", "docker", "--tag", &build.name]);
-    buildah.arg("--file").arg(dockerfile).arg("--iidfile").arg(id_file.path());
-    buildah.args(build.args.iter().map(|arg| format!("--build-arg={arg}")));
-    buildah.args(build.target.iter().map(|target| format!("--target={target}")));
-
-    // A base image that the cluster has comes from its exported archive, and not from a registry.
-    buildah.args(bases.iter().map(|BaseImage { name, archive, .. }| {
-        format!(
-            "--build-context={name}=container-image://docker-archive:{}",
-            archive.path().display()
-        )
-    }));
-
-    // Disable the layer cache where it is unsafe: buildah fails if a base image has an incomplete
-    // history, and buildah 1.28 returns a stale image if a changed ARG is used only by an ENV.
-    let reuses_layers = build.args.is_empty() && bases.iter().all(|base| base.has_full_history);
-    buildah.arg(format!("--layers={reuses_layers}"));
-    buildah.args(&build.options).arg(std::path::absolute(&build.context)?);
-
+    let mut buildah = buildah_command(build, &dockerfile, &bases, &id_file.path())?;
     let status = buildah.stdin(Stdio::null()).stdout(std::io::stderr()).status().await;
     let status = status.context(
         "failed to run buildah, which is required to build images (on Debian: apt-get install \
@@ -88,11 +68,42 @@ pub(crate) async fn build(
     let id = std::fs::read_to_string(id_file.path())
         .context("failed to read the ID of the built image")?;
     let archive = save_with_buildah(id.trim().trim_start_matches("sha256:")).await?;
-    send(client, &archive, &build.name, out).await
+    import_archive(client, &archive, &build.name, out).await
 }
 
-/// Imports a local buildah, podman or Docker image into the cluster.
-pub(crate) async fn send_local(
+/// Returns the command that builds the image, and writes its ID to `id_file`.
+fn buildah_command(
+    build: &BuildOptions,
+    dockerfile: &Path,
+    bases: &[BaseImage],
+    id_file: &Path,
+) -> std::io::Result<Command> {
+    let mut buildah = Command::new("buildah");
+    // The OCI format would drop HEALTHCHECK and SHELL.
+    buildah.args(["build", "--format", "docker", "--tag", &build.name]);
+    buildah.arg("--file").arg(dockerfile).arg("--iidfile").arg(id_file);
+    buildah.args(build.args.iter().map(|arg| format!("--build-arg={arg}")));
+    if let Some(target) = &build.target {
+        buildah.arg(format!("--target={target}"));
+    }
+
+    // A base image that the cluster has comes from its exported archive, and not from a registry.
+    for base in bases {
+        let source = format!("container-image://docker-archive:{}", base.archive.path().display());
+        buildah.arg(format!("--build-context={}={source}", base.name));
+    }
+
+    // Disable the layer cache where it is unsafe: buildah fails if a base image has an incomplete
+    // history, and buildah 1.28 returns a stale image if a changed ARG is used only by an ENV.
+    let reuses_layers = build.args.is_empty() && bases.iter().all(|base| base.has_full_history);
+    buildah.arg(format!("--layers={reuses_layers}"));
+    buildah.args(&build.options).arg(std::path::absolute(&build.context)?);
+    Ok(buildah)
+}
+
+/// Imports the local image `source` into the cluster as `name`, from the first of buildah, podman
+/// and Docker that has it.
+pub(crate) async fn import_local(
     client: &Client,
     source: &str,
     name: &str,
@@ -107,7 +118,7 @@ pub(crate) async fn send_local(
             _ => save_with(program, &["save", source]).await,
         };
         match saved {
-            Ok(archive) => return send(client, &archive, name, out).await,
+            Ok(archive) => return import_archive(client, &archive, name, out).await,
             Err(error) => failures.push_str(&format!("\n  {error:#}")),
         }
     }
@@ -206,7 +217,7 @@ async fn save_with(program: &str, arguments: &[&str]) -> anyhow::Result<Anonymou
     Ok(archive)
 }
 
-async fn send(
+async fn import_archive(
     client: &Client,
     archive: &AnonymousFile,
     name: &str,

@@ -45,6 +45,8 @@ fn in_entries(entries: tar::Entries<'_, impl Read>) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
+/// Returns the image names in Docker's `manifest.json`, which is an array, or in OCI's
+/// `index.json`, which is an object. Only one of the two loops finds anything.
 fn in_document(document: &Value) -> Vec<String> {
     let mut names = Vec::new();
 

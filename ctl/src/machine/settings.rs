@@ -64,15 +64,16 @@ impl Settings {
     pub(super) fn node(
         &self,
         old: Option<&Table>,
-        (name, address): (&NodeName, Ipv4Addr),
+        name: &NodeName,
+        address: Ipv4Addr,
         schedulers: &[String],
     ) -> Result<Table> {
-        let old_name = old.and_then(|old| old.get("name")?.as_str());
-        ensure!(
-            old_name.is_none_or(|old| old == name.as_str()),
-            "this machine is node {}; to rename it, remove it and add it again",
-            old_name.unwrap_or_default()
-        );
+        if let Some(old_name) = old.and_then(|old| old.get("name")?.as_str()) {
+            ensure!(
+                old_name == name.as_str(),
+                "this machine is node {old_name}; to rename it, remove it and add it again"
+            );
+        }
 
         let mut table = old.cloned().unwrap_or_default();
         table.insert("name".into(), name.as_str().into());
@@ -164,18 +165,18 @@ mod tests {
 
         let name = "a".parse().unwrap();
         let other = Ipv4Addr::new(10, 0, 0, 2);
-        let new = settings.node(Some(&old), (&name, other), &[]).unwrap();
+        let new = settings.node(Some(&old), &name, other, &[]).unwrap();
         assert_eq!(new["capacity"].to_string(), "{ memory = \"4Gi\", pids = 9 }");
         assert_eq!((&new["first_id"], &new["open_nodes"]), (&65536.into(), &true.into()));
         assert_eq!(new["listen"], old["listen"]);
 
         let moved = Settings { address: Some(other), ..settings };
         assert_eq!(
-            moved.node(Some(&old), (&name, other), &[]).unwrap()["listen"],
+            moved.node(Some(&old), &name, other, &[]).unwrap()["listen"],
             "10.0.0.2:7".into()
         );
 
-        assert!(moved.node(Some(&old), (&"b".parse().unwrap(), other), &[]).is_err());
+        assert!(moved.node(Some(&old), &"b".parse().unwrap(), other, &[]).is_err());
     }
 
     #[test]

@@ -18,7 +18,7 @@ use dray_pki::authority::{ClusterKey, PrivateKey};
 use dray_pki::join::JoinToken;
 use dray_pki::tls::{CertificateFiles, Credentials};
 use dray_proto::internal::join_service_client::JoinServiceClient;
-use dray_proto::internal::{JoinRequest, JoinResponse};
+use dray_proto::internal::{JoinRequest, JoinResponse, Renewal, SchedulerSetup};
 use dray_proto::status::Reason;
 use toml::Table;
 
@@ -29,7 +29,7 @@ use super::{CLUSTER_ID_FILE, Machine};
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(180);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Any address outside of the local networks. Nothing is sent to it.
-const OUTSIDE: &str = "192.0.2.1:9";
+const EXTERNAL_ADDRESS: &str = "192.0.2.1:9";
 
 struct Service {
     /// The name of the binary and of the unit.
@@ -47,15 +47,37 @@ pub(crate) struct Setup<'a> {
     pub(crate) name: NodeName,
     address: Ipv4Addr,
     /// Whether this machine becomes the first node of its cluster.
-    is_first: bool,
+    is_first_node: bool,
     _lock: File,
 }
 
+/// What joining has done to the node's agent.
+pub(crate) enum AgentStart {
+    /// The agent was already running with the same configuration.
+    AlreadyRunning,
+    /// The agent was started or restarted, with a certificate of this time.
+    Started { certificate_time_ms: u64 },
+}
+
 impl<'a> Setup<'a> {
+    /// Begins to set up the machine on which a cluster is created.
+    pub(crate) fn for_init(machine: &'a Machine, settings: &'a Settings) -> Result<Setup<'a>> {
+        Setup::new(machine, settings, None)
+    }
+
+    /// Begins to set up a machine that joins the cluster of `token`.
+    pub(crate) fn for_join(
+        machine: &'a Machine,
+        settings: &'a Settings,
+        token: &JoinToken,
+    ) -> Result<Setup<'a>> {
+        Setup::new(machine, settings, token.schedulers().first().map(String::as_str))
+    }
+
     /// Chooses this machine's node name and address, and locks its configuration. Flags come first,
     /// then the existing configuration, then detection. `scheduler` is the address of any
     /// scheduler, if the cluster exists.
-    pub(crate) fn new(
+    fn new(
         machine: &'a Machine,
         settings: &'a Settings,
         scheduler: Option<&str>,
@@ -66,15 +88,12 @@ impl<'a> Setup<'a> {
             (None, None) => host_name()?,
         };
 
-        let configured_address = machine
-            .node
-            .iter()
-            .chain(&machine.scheduler)
-            .find_map(|config| ipv4(advertised(config)?));
-
+        let mut existing_configs = machine.node.iter().chain(&machine.scheduler);
+        let configured_address = existing_configs.find_map(|config| ipv4(advertised(config)?));
         let address = match settings.address.or(configured_address) {
             Some(address) => address,
-            None => source_address(scheduler.unwrap_or(OUTSIDE))?,
+            // Without a scheduler to reach, use the address of the default route.
+            None => source_address(scheduler.unwrap_or(EXTERNAL_ADDRESS))?,
         };
 
         // Binding succeeds only if the address belongs to this machine.
@@ -86,15 +105,15 @@ impl<'a> Setup<'a> {
         })?;
 
         let lock = lock_config_dir()?;
-        let is_first = scheduler.is_none() && machine.node.is_none();
-        Ok(Setup { machine, settings, name, address, is_first, _lock: lock })
+        let is_first_node = scheduler.is_none() && machine.node.is_none();
+        Ok(Setup { machine, settings, name, address, is_first_node, _lock: lock })
     }
 
     /// Validates the configuration that this machine would get as a node, before the cluster hears
     /// of it.
-    pub(crate) async fn check_node(&self) -> Result<()> {
-        let config = self.node_config(&[OUTSIDE.into()])?;
-        if self.is_first {
+    pub(crate) async fn check_node_config(&self) -> Result<()> {
+        let config = self.node_config(&[EXTERNAL_ADDRESS.into()])?;
+        if self.is_first_node {
             check_encryption(&config).await.context(
                 "the overlay is encrypted by default on a public address; choose a private \
                  address with --address, or accept unencrypted traffic with `--node-setting \
@@ -102,110 +121,127 @@ impl<'a> Setup<'a> {
             )?;
         }
 
-        self.check(&AGENT, self.machine.node.as_ref(), &config).await
+        self.check_config(&AGENT, self.machine.node.as_ref(), &config).await
     }
 
-    /// Joins as a node, and as a scheduler if the token says so. If this has started the agent,
-    /// returns the time of the node's certificate, for `wait_for_agent`. Returns `None` if the
-    /// agent was already running with this configuration.
-    pub(crate) async fn join(&self, token: &JoinToken) -> Result<Option<u64>> {
-        self.check_node().await?;
+    /// Joins as a node, and as a scheduler if the token says so.
+    pub(crate) async fn join(&self, token: &JoinToken) -> Result<AgentStart> {
+        self.check_node_config().await?;
 
-        // Have the cluster sign this machine's key. If that key was revoked, try again with a new
-        // one.
         let files = CertificateFiles::in_dir(AGENT_CERTIFICATE_DIR.as_ref());
-        let mut key = PrivateKey::ensure(&files.key)?;
-        let mut joined = self.call(token, &key, None).await;
-        let is_revoked =
-            joined.as_ref().is_err_and(|error| has_reason(error, Reason::NodeNotApproved));
-
-        if is_revoked {
-            // A running agent could save its old key again.
-            self.systemctl("stop", &AGENT).await?;
-            fs::remove_file(&files.key)
-                .with_context(|| format!("failed to remove {}", files.key.display()))?;
-            key = PrivateKey::ensure(&files.key)?;
-            joined = self.call(token, &key, None).await;
-        }
-
-        // Save the credentials. `renew` adds the cluster's time and its revoked keys to them.
-        let joined = joined?;
-        let JoinResponse { schedulers, labels, scheduler, encrypted, common_settings, .. } = joined;
-        let renewal = joined.credentials.context("the cluster sent no certificate")?;
-        let credentials = Credentials::new(&renewal.roots, &renewal.certificate, &key.text())?;
-        credentials.renew(&renewal)?;
-        credentials.save(&files)?;
+        let (key, response) = self.request_certificate(token, &files.key).await?;
+        let issued = response.credentials.as_ref().context("the cluster sent no certificate")?;
+        save_credentials(issued, &key, &files)?;
         write(&files.key.with_file_name(CLUSTER_ID_FILE), token.cluster_id())?;
 
-        // The cluster's settings are only defaults: the machine's own take precedence.
-        let mut config = self.node_config(&schedulers)?;
-        if self.machine.node.is_none() {
-            config = super::settings::inherit(&common_settings, &config)?;
-        }
-        if !labels.is_empty() {
-            config.entry("labels").or_insert(labels.into());
-        }
-        if encrypted {
-            config.entry("encryption").or_insert("wireguard".into());
-        }
-
+        let config = self.node_config_with_cluster_defaults(&response)?;
         check_encryption(&config)
             .await
             .context("this cluster encrypts its overlay; boot another kernel, and join again")?;
+        let has_started = self.ensure_running(&AGENT, self.machine.node.as_ref(), &config).await?;
 
-        let is_starting = self.start(&AGENT, self.machine.node.as_ref(), &config).await?;
-        if let Some(new_scheduler) = scheduler {
-            let base = format!("id = {}\n{}", new_scheduler.id, new_scheduler.settings).parse()?;
-            let cluster_key = ClusterKey::parse(&new_scheduler.cluster_key)?;
-            let address = self.start_scheduler(Some((base, cluster_key))).await?;
-            // The second call adds the scheduler to the cluster, now that it runs.
-            self.call(token, &key, Some(address)).await?;
-        } else if let Some(old) = &self.machine.scheduler
-            && self.settings.scheduler(old.clone(), self.address) != *old
-        {
-            // The flags have changed the existing scheduler's settings, such as its address.
-            self.start_scheduler(None).await?;
+        if let Some(scheduler_setup) = &response.scheduler {
+            self.join_as_scheduler(token, &key, scheduler_setup).await?;
+        } else if self.flags_change_existing_scheduler() {
+            self.start_existing_scheduler().await?;
         }
 
-        Ok(is_starting.then_some(renewal.time_ms))
+        if has_started {
+            Ok(AgentStart::Started { certificate_time_ms: issued.time_ms })
+        } else {
+            Ok(AgentStart::AlreadyRunning)
+        }
+    }
+
+    /// Has the cluster sign the key in `key_file`, which is created if it is missing. If that key
+    /// was revoked, replaces it and tries again. Returns the signed key, and the response.
+    async fn request_certificate(
+        &self,
+        token: &JoinToken,
+        key_file: &Path,
+    ) -> Result<(PrivateKey, JoinResponse)> {
+        let key = PrivateKey::ensure(key_file)?;
+        match send_join_request(token, self.join_request(token, &key)?).await {
+            Ok(response) => Ok((key, response)),
+            Err(error) if has_reason(&error, Reason::NodeNotApproved) => {
+                // A running agent could save its old key again.
+                self.systemctl("stop", &AGENT).await?;
+                fs::remove_file(key_file)
+                    .with_context(|| format!("failed to remove {}", key_file.display()))?;
+
+                let new_key = PrivateKey::ensure(key_file)?;
+                let response =
+                    send_join_request(token, self.join_request(token, &new_key)?).await?;
+                Ok((new_key, response))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the node's configuration. The cluster's settings in `response` are only defaults:
+    /// the machine's own take precedence.
+    fn node_config_with_cluster_defaults(&self, response: &JoinResponse) -> Result<Table> {
+        let mut config = self.node_config(&response.schedulers)?;
+        if self.machine.node.is_none() {
+            config = super::settings::inherit(&response.common_settings, &config)?;
+        }
+        if !response.labels.is_empty() {
+            config.entry("labels").or_insert(response.labels.clone().into());
+        }
+        if response.encrypted {
+            config.entry("encryption").or_insert("wireguard".into());
+        }
+        Ok(config)
+    }
+
+    /// Starts a scheduler with what the cluster has sent for it, and adds it to the cluster.
+    async fn join_as_scheduler(
+        &self,
+        token: &JoinToken,
+        key: &PrivateKey,
+        setup: &SchedulerSetup,
+    ) -> Result<()> {
+        let initial_config = format!("id = {}\n{}", setup.id, setup.settings).parse()?;
+        let cluster_key = ClusterKey::parse(&setup.cluster_key)?;
+        let address = self.start_scheduler(initial_config, &cluster_key).await?;
+
+        // With an address, a join request also adds the scheduler that runs there.
+        let request = JoinRequest {
+            scheduler_address: address.to_string(),
+            ..self.join_request(token, key)?
+        };
+        send_join_request(token, request).await?;
+        Ok(())
+    }
+
+    /// Whether the machine has a scheduler, and the flags change its settings, such as its address.
+    fn flags_change_existing_scheduler(&self) -> bool {
+        let Some(old) = &self.machine.scheduler else { return false };
+        self.settings.scheduler(old.clone(), self.address) != *old
     }
 
     /// Waits until the agent has saved a renewal that is later than `time_ms`, which only the
     /// leader sends.
     pub(crate) async fn wait_for_agent(&self, time_ms: u64) -> Result<()> {
         let files = CertificateFiles::in_dir(AGENT_CERTIFICATE_DIR.as_ref());
-        self.wait(&AGENT, "connect to the leader", || {
+        self.wait_for_service(&AGENT, "connect to the leader", || {
             Credentials::load(&files).is_ok_and(|now| now.time_ms() > time_ms)
         })
         .await
     }
 
-    /// Starts the scheduler and returns its address. `settings_and_key` is `None` to keep what the
-    /// machine has. Otherwise, its settings apply only if the machine has no `scheduler.toml`, and
-    /// its cluster key is saved unless an existing scheduler has that key or a later one.
+    /// Starts a scheduler and returns its address. If the machine has one already, that ignores
+    /// `initial_config`, and keeps its own cluster key unless `key` is a later one.
     pub(crate) async fn start_scheduler(
         &self,
-        settings_and_key: Option<(Table, ClusterKey)>,
+        initial_config: Table,
+        key: &ClusterKey,
     ) -> Result<SocketAddr> {
-        let old_config = self.machine.scheduler.as_ref();
-        let (base, key) = settings_and_key.unzip();
-        let config =
-            self.settings.scheduler(old_config.cloned().or(base).unwrap_or_default(), self.address);
-        self.check(&SCHEDULER, old_config, &config).await?;
-
-        let data_dir = self.machine.data_dir(super::Role::Scheduler);
-        ensure!(
-            old_config.is_some()
-                || !fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()),
-            "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore that \
-             file, or delete the data with `clusterctl leave --only scheduler --yes`"
-        );
+        let config = self.checked_scheduler_config(initial_config).await?;
 
         let key_file =
             Path::new(config.get("key_file").and_then(|path| path.as_str()).unwrap_or(CLUSTER_KEY));
-        if let Some(key) = key
-            && (old_config.is_none() || !has_key(key_file, key.number()))
-        {
+        if self.machine.scheduler.is_none() || !has_key(key_file, key.number()) {
             self.systemctl("stop", &SCHEDULER).await?;
             key.save(key_file)?;
             // The scheduler's user must own the key. systemd fixes the owners of files only if that
@@ -214,9 +250,42 @@ impl<'a> Setup<'a> {
             std::os::unix::fs::chown(key_file, Some(dir.uid()), Some(dir.gid()))?;
         }
 
-        self.start(&SCHEDULER, old_config, &config).await?;
-        let address = advertised(&config).context("the scheduler has no address")?;
-        self.wait(&SCHEDULER, "start", || {
+        self.ensure_scheduler_listens(&config).await
+    }
+
+    /// Starts the scheduler that the machine has, with the settings of the flags. Returns its
+    /// address.
+    pub(crate) async fn start_existing_scheduler(&self) -> Result<SocketAddr> {
+        let config = self.checked_scheduler_config(Table::new()).await?;
+        self.ensure_scheduler_listens(&config).await
+    }
+
+    /// Applies the flags to the machine's `scheduler.toml`, or to `initial_config` if it has none,
+    /// and checks that a scheduler can start with the result.
+    async fn checked_scheduler_config(&self, initial_config: Table) -> Result<Table> {
+        let old_config = self.machine.scheduler.as_ref();
+        let base = old_config.cloned().unwrap_or(initial_config);
+        let config = self.settings.scheduler(base, self.address);
+        self.check_config(&SCHEDULER, old_config, &config).await?;
+
+        if old_config.is_none() {
+            let data_dir = self.machine.data_dir(super::Role::Scheduler);
+            let has_data = fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some());
+            ensure!(
+                !has_data,
+                "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore \
+                 that file, or delete the data with `clusterctl leave --only scheduler --yes`"
+            );
+        }
+
+        Ok(config)
+    }
+
+    /// Runs the scheduler with `config`, and returns its address once it accepts connections.
+    async fn ensure_scheduler_listens(&self, config: &Table) -> Result<SocketAddr> {
+        self.ensure_running(&SCHEDULER, self.machine.scheduler.as_ref(), config).await?;
+        let address = advertised(config).context("the scheduler has no address")?;
+        self.wait_for_service(&SCHEDULER, "start", || {
             std::net::TcpStream::connect_timeout(&address, POLL_INTERVAL).is_ok()
         })
         .await?;
@@ -225,56 +294,34 @@ impl<'a> Setup<'a> {
     }
 
     fn node_config(&self, schedulers: &[String]) -> Result<Table> {
-        let mut config = self.settings.node(
-            self.machine.node.as_ref(),
-            (&self.name, self.address),
-            schedulers,
-        )?;
+        let old = self.machine.node.as_ref();
+        let mut config = self.settings.node(old, &self.name, self.address, schedulers)?;
 
         // The other nodes inherit this.
-        if self.is_first {
+        if self.is_first_node {
             encrypt_if_public(&mut config);
         }
 
         Ok(config)
     }
 
-    /// Sends a join request for this machine's key. With a `scheduler` address, the request also
-    /// adds the scheduler that runs there to the cluster.
-    async fn call(
-        &self,
-        token: &JoinToken,
-        key: &PrivateKey,
-        scheduler: Option<SocketAddr>,
-    ) -> Result<JoinResponse> {
-        let request = JoinRequest {
+    /// Returns the request that joins this machine as a node, with a certificate for `key`.
+    fn join_request(&self, token: &JoinToken, key: &PrivateKey) -> Result<JoinRequest> {
+        Ok(JoinRequest {
             secret: token.secret().clone(),
             name: self.name.to_string(),
             request: key.request()?,
-            scheduler_address: scheduler.map(|address| address.to_string()).unwrap_or_default(),
-        };
-
-        let client = Client::with_servers(token.schedulers(), &token.credentials()?)?;
-        match client
-            .call(async |channel| JoinServiceClient::new(channel).join(request.clone()).await)
-            .await
-        {
-            Err(dray_client::CallError::Unreachable { tried, .. }) => {
-                let tried: String = tried
-                    .iter()
-                    .map(|(address, error)| format!("\n  {address}: {error}"))
-                    .collect();
-                bail!(
-                    "no scheduler of the token's cluster responds; check the firewalls, or create \
-                     a new token:{tried}"
-                )
-            }
-            response => Ok(response?),
-        }
+            scheduler_address: String::new(),
+        })
     }
 
     /// Has the daemon validate a configuration, and checks that a new port is free.
-    async fn check(&self, service: &Service, old: Option<&Table>, new: &Table) -> Result<()> {
+    async fn check_config(
+        &self,
+        service: &Service,
+        old: Option<&Table>,
+        new: &Table,
+    ) -> Result<()> {
         let listen = |config: &Table| config.get("listen")?.as_str()?.parse::<SocketAddr>().ok();
         if let Some(address) = listen(new).filter(|new| Some(*new) != old.and_then(listen)) {
             TcpListener::bind(address)
@@ -288,8 +335,13 @@ impl<'a> Setup<'a> {
     }
 
     /// Writes a service's configuration, and restarts the service if that matters. Returns whether
-    /// it is starting.
-    async fn start(&self, service: &Service, old: Option<&Table>, new: &Table) -> Result<bool> {
+    /// it has started or restarted the service.
+    async fn ensure_running(
+        &self,
+        service: &Service,
+        old: Option<&Table>,
+        new: &Table,
+    ) -> Result<bool> {
         let is_current = old.is_some_and(|old| without_schedulers(old) == without_schedulers(new))
             && self.systemctl("is-active", service).await.is_ok();
 
@@ -310,7 +362,12 @@ impl<'a> Setup<'a> {
             .map(drop)
     }
 
-    async fn wait(&self, service: &Service, what: &str, is_done: impl Fn() -> bool) -> Result<()> {
+    async fn wait_for_service(
+        &self,
+        service: &Service,
+        what: &str,
+        is_done: impl Fn() -> bool,
+    ) -> Result<()> {
         let started = Instant::now();
         while !is_done() {
             let name = service.name;
@@ -322,6 +379,32 @@ impl<'a> Setup<'a> {
         }
         Ok(())
     }
+}
+
+/// Sends a join request to the schedulers that `token` names.
+async fn send_join_request(token: &JoinToken, request: JoinRequest) -> Result<JoinResponse> {
+    let client = Client::with_servers(token.schedulers(), &token.credentials()?)?;
+    let join = async |channel| JoinServiceClient::new(channel).join(request.clone()).await;
+    match client.call(join).await {
+        Err(dray_client::CallError::Unreachable { tried, .. }) => {
+            let tried: String =
+                tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect();
+            bail!(
+                "no scheduler of the token's cluster responds; check the firewalls, or create a \
+                 new token:{tried}"
+            )
+        }
+        response => Ok(response?),
+    }
+}
+
+/// Saves the certificate that the cluster has issued for `key`.
+fn save_credentials(issued: &Renewal, key: &PrivateKey, files: &CertificateFiles) -> Result<()> {
+    let credentials = Credentials::new(&issued.roots, &issued.certificate, &key.text())?;
+    // This adds the cluster's time and its revoked keys.
+    credentials.renew(issued)?;
+    credentials.save(files)?;
+    Ok(())
 }
 
 /// Creates the directory of the configuration files, and locks it against another `clusterctl`.

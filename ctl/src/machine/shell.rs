@@ -1,9 +1,9 @@
 //! Runs shell scripts as root, on this machine or over the system's `ssh`, with the user's keys and
 //! configuration.
 
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
@@ -73,7 +73,7 @@ impl Shell {
 
     /// Runs a script until its first error, and returns its standard output.
     pub(super) async fn run(&self, script: &str, input: &[u8]) -> Result<String> {
-        // `command` passes the value of `SSH_CONNECTION` as `$1`, because sudo drops the variable.
+        // `self.command` passes `SSH_CONNECTION` as `$1`, because sudo drops the variable.
         let mut command = self.command(&format!("set -eu\nssh_connection=$1\n{script}"))?;
         command
             .stdin(Stdio::piped())
@@ -84,30 +84,42 @@ impl Shell {
         let program = command.as_std().get_program().display().to_string();
         let mut child = command.spawn().with_context(|| format!("failed to run {program}"))?;
         let mut stdin = child.stdin.take().context("the script has no input")?;
+
         // A write error is ignored: a script that doesn't read its input has failed, and says why
         // on stderr. All three pipes are served at once, so that a full one can't block the script.
         let write = async move { anyhow::Ok(stdin.write_all(input).await.is_ok()) };
         let (_, stdout, stderr) =
             tokio::try_join!(write, read(child.stdout.take()), read(child.stderr.take()))?;
         let status = child.wait().await.with_context(|| format!("failed to wait for {program}"))?;
-        if status.success() {
-            return Ok(stdout);
-        }
+        if status.success() { Ok(stdout) } else { Err(self.script_error(status, &stderr)) }
+    }
 
+    /// Explains why a script has failed, with the end of what it has written to stderr.
+    fn script_error(&self, status: ExitStatus, stderr: &str) -> anyhow::Error {
         // If the script ran `clusterctl`, keep only its final error. The lines before are progress.
-        let lines: Vec<&str> =
-            stderr.rsplit_once("\nerror: ").map_or(&*stderr, |(_, last)| last).lines().collect();
+        let final_error = stderr.rsplit_once("\nerror: ").map_or(stderr, |(_, last)| last);
+        let lines: Vec<&str> = final_error.lines().collect();
         let stderr = lines[lines.len().saturating_sub(ERROR_LINES_MAX)..].join("\n");
+
         match (self, status.code()) {
             (Shell::Ssh { .. }, Some(SSH_FAILED)) => {
-                bail!(
+                anyhow!(
                     "ssh to {self} failed: {stderr}\n\
                      repeating the command is safe, and continues where it stopped"
                 )
             }
-            _ if stderr.is_empty() => bail!("on {self}: a script failed with {status}"),
-            _ => bail!("on {self}: {}", stderr.trim_start_matches("error: ")),
+            _ if stderr.is_empty() => anyhow!("on {self}: a script failed with {status}"),
+            _ => anyhow!("on {self}: {}", stderr.trim_start_matches("error: ")),
         }
+    }
+
+    /// Runs several commands as one script, and returns the trimmed output of each.
+    pub(super) async fn run_each(&self, commands: &[String]) -> Result<Vec<String>> {
+        // A NUL byte precedes each output. Whatever comes before the first is from a login script.
+        let script: String =
+            commands.iter().map(|command| format!("printf '\\0'; {command}\n")).collect();
+        let output = self.run(&script, b"").await?;
+        Ok(output.split('\0').skip(1).map(|part| part.trim().to_owned()).collect())
     }
 
     /// Runs a script in a temporary directory with these files.

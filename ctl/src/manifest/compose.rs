@@ -34,12 +34,14 @@ impl Manifests {
         namespace: Option<&str>,
     ) -> Vec<ManifestProblem> {
         if files.is_empty() {
-            let unused_flags = ManifestProblem::in_file(
-                "-f",
-                "no Compose file given; --project-name, --profile and --env-file apply only to \
-                 Compose files",
-            );
-            return if *args == ComposeArgs::default() { Vec::new() } else { vec![unused_flags] };
+            let has_compose_flags = *args != ComposeArgs::default();
+            if !has_compose_flags {
+                return Vec::new();
+            }
+
+            let problem = "no Compose file given; --project-name, --profile and --env-file apply \
+                           only to Compose files";
+            return vec![ManifestProblem::in_file("-f", problem)];
         }
 
         let files: Vec<_> = files.into_iter().map(|file| (file.name.into(), file.text)).collect();

@@ -5,7 +5,7 @@ use std::fmt;
 use dray_api::tree::Position;
 
 use super::file::ManifestFile;
-use crate::output::escape::printable;
+use crate::output::escape::printable_except;
 
 /// One parse or validation error in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,7 +130,7 @@ fn word_length(line: &str, column: usize) -> usize {
 /// Replaces terminal control characters and truncates long text.
 fn sanitize(text: &str) -> String {
     const LENGTH: usize = 400;
-    let mut short = printable(&text.chars().take(LENGTH).collect::<String>(), "\n");
+    let mut short = printable_except(&text.chars().take(LENGTH).collect::<String>(), "\n");
     if text.chars().nth(LENGTH).is_some() {
         short.push('…');
     }

@@ -96,11 +96,8 @@ fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
     }
 
     let text = String::from_utf8(bytes).map_err(|error| {
-        let line = error.as_bytes()[..error.utf8_error().valid_up_to()]
-            .iter()
-            .filter(|b| **b == b'\n')
-            .count()
-            + 1;
+        let valid_prefix = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = 1 + valid_prefix.iter().filter(|byte| **byte == b'\n').count();
         ManifestProblem::in_file(&format!("{name}:{line}"), "invalid UTF-8")
     })?;
 

@@ -13,6 +13,9 @@ use crate::output::migration::reason;
 use crate::output::table::pairs;
 use crate::output::text::{age, bytes, if_known, micros};
 
+/// How many digits of a checkpoint's digest a table shows.
+const SHORT_DIGEST_LEN: usize = 12;
+
 impl ApiObject for wire::Checkpoint {
     fn info() -> KindInfo {
         KindInfo {
@@ -46,7 +49,7 @@ impl ApiObject for wire::Checkpoint {
             self.holders.join(","),
             if_known(stats.memory_bytes, bytes),
             if_known(stats.duration.us(), micros),
-            digest.chars().take(12).collect(),
+            digest.chars().take(SHORT_DIGEST_LEN).collect(),
             reason(&self.failure).to_owned(),
         ];
         (narrow, wide)

@@ -30,7 +30,7 @@ impl ApiObject for wire::Namespace {
 
     fn cells(&self, now_ms: u64) -> Cells {
         let [cpu, memory, disk] = usage(self);
-        let (state, workloads) = summary(self);
+        let (state, workloads) = state_and_workload_count(self);
         let age =
             if self.created_ms() == 0 { String::new() } else { age(self.created_ms(), now_ms) };
         (
@@ -41,7 +41,7 @@ impl ApiObject for wire::Namespace {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let [cpu, memory, disk] = usage(self);
-        let (state, _) = summary(self);
+        let (state, _) = state_and_workload_count(self);
         let [tasks, objects, stored, artifacts] = footprint(self);
         let summary = fields(&[
             ("Name", self.name().into()),
@@ -58,16 +58,14 @@ impl ApiObject for wire::Namespace {
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
 
-        Ok(summary
-            + &section(
-                "Spec",
-                &yaml(&Json::of(&self.spec.clone().unwrap_or_default()).for_people())?,
-            ))
+        let spec = self.spec.clone().unwrap_or_default();
+        let spec_yaml = yaml(&Json::of(&spec).for_people())?;
+        Ok(summary + &section("Spec", &spec_yaml))
     }
 }
 
 /// Formats a namespace's state and its number of workloads.
-fn summary(namespace: &wire::Namespace) -> (String, String) {
+fn state_and_workload_count(namespace: &wire::Namespace) -> (String, String) {
     let status = namespace.status.clone().unwrap_or_default();
     (if status.deleting { "Deleting" } else { "Active" }.into(), status.workloads.to_string())
 }

@@ -154,6 +154,7 @@ fn status(node: &wire::Node) -> String {
     let failing: Vec<_> =
         failing_probes(node).map(|probe| format!("{}Failed", probe.r#type)).collect();
     if !failing.is_empty() {
+        // A failing probe makes an otherwise ready node `NotReady`.
         status = format!("{},{}", status.replace("Ready", "NotReady"), failing.join(","));
     }
     if node.off {

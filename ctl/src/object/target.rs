@@ -6,7 +6,7 @@
 
 use anyhow::{bail, ensure};
 use dray_api::Object as _;
-use dray_client::Client;
+use dray_client::{CallError, Client};
 use dray_model::ids::TaskId;
 use dray_model::namespace::qualify;
 use dray_proto::v1::Workload;
@@ -104,23 +104,25 @@ impl ObjectSelection {
             bail_usage!("a resource type is required, e.g. `tasks` or `task redis-0`");
         };
         let Some((kind, _)) = first.split_once('/') else {
+            // The form is `KIND [NAME...]`.
             return Ok(ObjectSelection::in_namespace(first.parse()?, rest, namespace));
         };
 
+        // Each word must be `KIND/NAME`, with the kind of the first.
         let kind: ObjectKind = kind.parse()?;
-        let names = args.iter().map(|word| match word.split_once('/') {
-            Some((word_kind, name))
-                if word_kind.parse::<ObjectKind>()? == kind && !name.is_empty() =>
+        let mut names = Vec::new();
+        for word in args {
+            if let Some((word_kind, name)) = word.split_once('/')
+                && word_kind.parse::<ObjectKind>()? == kind
+                && !name.is_empty()
             {
-                Ok(kind.qualify(name, namespace))
+                names.push(kind.qualify(name, namespace));
+            } else {
+                bail_usage!("invalid argument {word:?}: expected {}/NAME", kind.singular());
             }
-            Some(_) | None => Err(UsageError(format!(
-                "invalid argument {word:?}: expected {}/NAME",
-                kind.singular()
-            ))),
-        });
+        }
 
-        Ok(ObjectSelection { kind, names: names.collect::<Result<_, _>>()? })
+        Ok(ObjectSelection { kind, names })
     }
 
     /// Parses API object names from the command line, using `kind` if none is given: with workloads
@@ -149,23 +151,16 @@ impl ObjectSelection {
         args: &[String],
         namespace: &str,
     ) -> anyhow::Result<ObjectSelection> {
-        let Some(name) = args.first().filter(|first| !starts_with_kind(first)) else {
-            return Ok(ObjectSelection::parse(args, namespace)?);
+        let name = match args.first() {
+            Some(first) if !starts_with_kind(first) => first,
+            Some(_) | None => return Ok(ObjectSelection::parse(args, namespace)?),
         };
 
         for kind in SEARCHED_KINDS {
-            let Err(error) = super::get(client, kind, &kind.qualify(name, namespace)).await else {
-                return Ok(ObjectSelection::in_namespace(kind, args, namespace));
-            };
-
-            // The name may be invalid for this kind, or the user may not read this kind. Like a
-            // missing object, neither rules out the remaining kinds.
-            let may_be_other_kind = matches!(
-                error.code(),
-                Some(Code::NotFound | Code::InvalidArgument | Code::PermissionDenied)
-            );
-            if !may_be_other_kind {
-                return Err(error.into());
+            match super::get(client, kind, &kind.qualify(name, namespace)).await {
+                Ok(_) => return Ok(ObjectSelection::in_namespace(kind, args, namespace)),
+                Err(error) if may_be_other_kind(&error) => {}
+                Err(error) => return Err(error.into()),
             }
         }
 
@@ -182,6 +177,12 @@ impl ObjectSelection {
         }
         Ok(self)
     }
+}
+
+/// Whether the error of looking up a name as one kind leaves the other kinds possible: the object
+/// is missing, the name is invalid for that kind, or the user may not read that kind.
+fn may_be_other_kind(error: &CallError) -> bool {
+    matches!(error.code(), Some(Code::NotFound | Code::InvalidArgument | Code::PermissionDenied))
 }
 
 /// Whether arguments that may omit the kind start with one.
@@ -323,16 +324,19 @@ pub(crate) async fn named_tasks(
     words: &[String],
     namespace: &str,
 ) -> anyhow::Result<Option<Vec<String>>> {
-    let parse = |default| ObjectSelection::parse_with_default_kind(default, words, namespace);
-    let ObjectSelection { kind: ObjectKind::Task, names } = parse(ObjectKind::Task)? else {
+    let ObjectSelection { kind, names } =
+        ObjectSelection::parse_with_default_kind(ObjectKind::Task, words, namespace)?;
+    if kind != ObjectKind::Task {
         return Ok(None);
-    };
+    }
 
-    // If the words still name tasks when the default is workloads, they spell out the kind.
-    let is_kind_given = parse(ObjectKind::Workload)?.kind == ObjectKind::Task;
-    if !is_kind_given {
+    if !specifies_kind(words) {
         for name in &names {
-            if name.parse::<TaskId>().is_err() || client.find::<Workload>(name).await?.is_some() {
+            let looks_like_task = name.parse::<TaskId>().is_ok();
+            if !looks_like_task {
+                return Ok(None);
+            }
+            if client.find::<Workload>(name).await?.is_some() {
                 return Ok(None);
             }
         }

@@ -2,7 +2,7 @@
 
 use dray_api::Object as _;
 use dray_client::{CallError, Client, Selection};
-use dray_model::image::name;
+use dray_model::image;
 use dray_proto::time::WireTime;
 use dray_proto::v1::{self as wire, TaskPhase, TransferPhase};
 
@@ -49,7 +49,7 @@ impl ApiObject for wire::Task {
         let wide = vec![
             self.revision.to_string(),
             self.epoch.to_string(),
-            name(&self.image).into(),
+            image::name(&self.image).into(),
             self.remark(now_ms),
         ];
         (narrow, wide)
@@ -179,7 +179,7 @@ fn container_row(container: &wire::ContainerStatus, now_ms: u64) -> Vec<String> 
     vec![
         container.name.clone() + init,
         title(container_state(container)) + unready,
-        name(&container.image).into(),
+        image::name(&container.image).into(),
         exit,
     ]
 }
@@ -194,19 +194,7 @@ fn container_state(container: &wire::ContainerStatus) -> &'static str {
 
 /// Formats a task's STATUS column: phase, readiness, migration in progress and exit code.
 pub(crate) fn status(task: &wire::Task) -> String {
-    let mut status = title(enum_name::of(task.phase()));
-    if task.phase() == TaskPhase::Running {
-        match (task.pause_requested, task.paused) {
-            _ if task.node_silent => status = "Unknown".into(),
-            _ if task.transfer_phase() == TransferPhase::Frozen => status = "Frozen".into(),
-            (true, true) => status = "Paused".into(),
-            (true, false) => status = "Pausing".into(),
-            (false, true) => status = "Paused,unpausing".into(),
-            (false, false) if !task.ready => status.push_str(",unready"),
-            (false, false) => {}
-        }
-    }
-
+    let mut status = phase_status(task);
     if let Some(init) = task.containers.iter().find(|container| container.init && container.running)
     {
         status.push_str(&format!(",init({})", init.name));
@@ -229,21 +217,44 @@ pub(crate) fn status(task: &wire::Task) -> String {
         status.push_str(&format!(",restoring({})", task.restoring_from));
     }
 
+    status + &exit_suffix(task)
+}
+
+/// Formats a task's phase. For a running task, shows instead whatever keeps it from serving.
+fn phase_status(task: &wire::Task) -> String {
+    let phase = title(enum_name::of(task.phase()));
+    if task.phase() != TaskPhase::Running {
+        return phase;
+    }
+    if task.node_silent {
+        return "Unknown".into();
+    }
+    if task.transfer_phase() == TransferPhase::Frozen {
+        return "Frozen".into();
+    }
+
+    match (task.pause_requested, task.paused) {
+        (true, true) => "Paused".into(),
+        (true, false) => "Pausing".into(),
+        (false, true) => "Paused,unpausing".into(),
+        (false, false) if task.ready => phase,
+        (false, false) => format!("{phase},unready"),
+    }
+}
+
+/// Formats how a task that has stopped has exited, such as `(1)`. Empty for any other task.
+fn exit_suffix(task: &wire::Task) -> String {
     let has_stopped = matches!(
         task.phase(),
         TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Failed | TaskPhase::Stopped
     );
     match &task.last_exit {
-        Some(exit) if has_stopped && exit.oom_killed => status.push_str("(out of memory)"),
+        Some(exit) if has_stopped && exit.oom_killed => "(out of memory)".into(),
         // A bare number could be mistaken for a retry count.
-        Some(exit) if task.phase() == TaskPhase::BackOff => {
-            status.push_str(&format!("(exit={})", exit.code))
-        }
-        Some(exit) if has_stopped => status.push_str(&format!("({})", exit.code)),
-        Some(_) | None => {}
+        Some(exit) if task.phase() == TaskPhase::BackOff => format!("(exit={})", exit.code),
+        Some(exit) if has_stopped => format!("({})", exit.code),
+        Some(_) | None => String::new(),
     }
-
-    status
 }
 
 /// Formats a task's status as a progress message: `task/web-0 is Pending: no node has enough

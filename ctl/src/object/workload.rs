@@ -33,41 +33,27 @@ impl ApiObject for wire::Workload {
     fn cells(&self, now_ms: u64) -> Cells {
         let spec = self.spec.clone().unwrap_or_default();
         let status = status(self);
-        let containers = spec.template.iter().flat_map(|template| &template.containers);
-        let kind = enum_name::of(spec.r#type());
-        let is_suspended = spec.cron.as_ref().is_some_and(|cron| cron.suspended);
-
-        let activity = match () {
-            () if status.deleting => Some("deleting"),
-            () if is_suspended => Some("suspended"),
-            () => status.runs.last().map(run_state),
-        };
-
+        let ready = if is_job(self) { status.succeeded } else { status.ready };
         let narrow = vec![
             self.name().into(),
-            activity.map_or_else(|| kind.clone(), |activity| format!("{kind},{activity}")),
-            if is_job(self) {
-                format!("{}/{}", status.succeeded, wanted(self))
-            } else {
-                format!("{}/{}", status.ready, wanted(self))
-            },
+            type_and_activity(&spec, status),
+            format!("{ready}/{}", wanted(self)),
             status.updated.to_string(),
             status.revision.to_string(),
             age(self.created_ms(), now_ms),
         ];
 
-        let cpu = requested(&spec, |quantities| &quantities.cpu, |CpuMillis(millis)| millis)
-            .map(cpu)
-            .unwrap_or_default();
-        let memory = requested(&spec, |quantities| &quantities.memory, |MemoryBytes(size)| size)
-            .map(bytes)
-            .unwrap_or_default();
-        let address = status.service_ip.clone();
-
-        let ports = ports(&spec);
-        let images =
-            containers.map(|container| container.image.as_str()).collect::<Vec<_>>().join(",");
-        (narrow, vec![address, ports, images, cpu, memory, pairs(&self.metadata().labels)])
+        let containers = spec.template.iter().flat_map(|template| &template.containers);
+        let images: Vec<&str> = containers.map(|container| container.image.as_str()).collect();
+        let wide = vec![
+            status.service_ip.clone(),
+            ports(&spec),
+            images.join(","),
+            requested_cpu_millis(&spec).map(cpu).unwrap_or_default(),
+            requested_memory_bytes(&spec).map(bytes).unwrap_or_default(),
+            pairs(&self.metadata().labels),
+        ];
+        (narrow, wide)
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
@@ -78,11 +64,11 @@ impl ApiObject for wire::Workload {
             ("Labels", pairs(&self.metadata().labels)),
             ("Type", enum_name::of(spec.r#type())),
             ("Revision", status.revision.to_string()),
-            ("Tasks", tasks(self)),
+            ("Tasks", task_counts(self)),
             ("Service IP", status.service_ip.clone()),
             ("Ports", ports(&spec)),
             ("Next run", if_known(status.next_run_at.ms(), rfc3339)),
-            ("Update", update(self)),
+            ("Update", rollout_summary(self)),
             ("Deleting", if status.deleting { "yes".into() } else { String::new() }),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
@@ -106,6 +92,20 @@ impl ApiObject for wire::Workload {
 
     fn spec_mut(&mut self) -> Option<&mut wire::WorkloadSpec> {
         self.spec.as_mut()
+    }
+}
+
+/// Formats the TYPE column: a workload's type, and what it is doing, as in `cron,suspended`.
+fn type_and_activity(spec: &wire::WorkloadSpec, status: &wire::WorkloadStatus) -> String {
+    let workload_type = enum_name::of(spec.r#type());
+    if status.deleting {
+        format!("{workload_type},deleting")
+    } else if spec.cron.as_ref().is_some_and(|cron| cron.suspended) {
+        format!("{workload_type},suspended")
+    } else if let Some(last_run) = status.runs.last() {
+        format!("{workload_type},{}", run_state(last_run))
+    } else {
+        workload_type
     }
 }
 
@@ -187,7 +187,7 @@ fn wanted(workload: &wire::Workload) -> u32 {
     }
 }
 
-fn tasks(workload: &wire::Workload) -> String {
+fn task_counts(workload: &wire::Workload) -> String {
     let wanted = wanted(workload);
     let wire::WorkloadStatus { running, ready, updated, succeeded, .. } = status(workload);
     if is_job(workload) {
@@ -197,7 +197,7 @@ fn tasks(workload: &wire::Workload) -> String {
 }
 
 /// Describes the rolling update in progress, or returns an empty string if there is none.
-fn update(workload: &wire::Workload) -> String {
+fn rollout_summary(workload: &wire::Workload) -> String {
     match status(workload).rollout {
         Some(wire::Rollout { previous_revision: from, paused }) => {
             let from = if from == 0 { String::new() } else { format!(" from revision {from}") };
@@ -209,6 +209,14 @@ fn update(workload: &wire::Workload) -> String {
         }
         None => String::new(),
     }
+}
+
+fn requested_cpu_millis(spec: &wire::WorkloadSpec) -> Option<u64> {
+    requested(spec, |quantities| &quantities.cpu, |CpuMillis(millis)| millis)
+}
+
+fn requested_memory_bytes(spec: &wire::WorkloadSpec) -> Option<u64> {
+    requested(spec, |quantities| &quantities.memory, |MemoryBytes(size)| size)
 }
 
 /// Sums one resource over the requests of a task's containers. A request defaults to its limit.

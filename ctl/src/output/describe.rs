@@ -1,6 +1,6 @@
 //! Renders the output of `clusterctl describe`.
 
-use super::escape::printable;
+use super::escape::printable_except;
 use super::table::plain;
 use super::text::{age, rfc3339};
 
@@ -24,5 +24,9 @@ pub(crate) fn timestamp_with_age(ms: u64, now_ms: u64) -> String {
 /// Renders the log excerpt that follows the first line of a failure message, if there is one.
 pub(crate) fn failure_log(failure: &str) -> String {
     let log: Vec<&str> = failure.lines().skip(1).collect();
-    if log.is_empty() { String::new() } else { section("Log", &printable(&log.join("\n"), "\n\t")) }
+    if log.is_empty() {
+        String::new()
+    } else {
+        section("Log", &printable_except(&log.join("\n"), "\n\t"))
+    }
 }

@@ -1,8 +1,16 @@
 //! Escapes control characters in untrusted text, such as container logs and image metadata, so that
 //! it can't manipulate the user's terminal.
 
+/// The escape sequence that resets a terminal's color and weight.
+const RESET_COLOR: &str = "\x1b[0m";
+
+/// Escapes all control characters as `\xNN`.
+pub(crate) fn printable(text: &str) -> String {
+    printable_except(text, "")
+}
+
 /// Escapes control characters as `\xNN`, except those in `kept`.
-pub(crate) fn printable(text: &str, kept: &str) -> String {
+pub(crate) fn printable_except(text: &str, kept: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for letter in text.chars() {
         if letter.is_control() && !kept.contains(letter) {
@@ -19,24 +27,29 @@ pub(crate) fn printable(text: &str, kept: &str) -> String {
 pub(super) fn log_text(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     // A container with a TTY ends its lines with CRLF.
-    let (text, newline) =
-        text.strip_suffix('\n').map_or((&*text, ""), |line| (line.trim_end_matches('\r'), "\n"));
+    let (text, newline) = match text.strip_suffix('\n') {
+        Some(line) => (line.trim_end_matches('\r'), "\n"),
+        None => (&*text, ""),
+    };
+
     // Each part but the first follows an ESC character.
     let mut parts = text.split('\x1b');
-    let mut sanitized = printable(parts.next().unwrap_or_default(), "\t");
-    let mut reset = "";
-
+    let mut sanitized = printable_except(parts.next().unwrap_or_default(), "\t");
+    let mut has_color = false;
     for part in parts {
         if is_color(part) {
             sanitized.push('\x1b');
-            reset = "\x1b[0m";
+            has_color = true;
         } else {
             sanitized.push_str("\\x1b");
         }
-        sanitized.push_str(&printable(part, "\t"));
+        sanitized.push_str(&printable_except(part, "\t"));
     }
 
-    sanitized + reset + newline
+    if has_color {
+        sanitized.push_str(RESET_COLOR);
+    }
+    sanitized + newline
 }
 
 /// Whether the text after an ESC character sets a color or weight (ECMA-48, "Select Graphic

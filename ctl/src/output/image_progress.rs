@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use dray_proto::v1::ImageProgress;
 
 use super::Printer;
-use super::escape::printable;
+use super::escape::{printable, printable_except};
 use super::progress::Spinner;
 use super::text::bytes;
 
@@ -24,12 +24,12 @@ impl ProgressLine {
     }
 
     pub(crate) fn note(&mut self, what: &str, note: &str, out: &mut Printer) {
-        self.spinner.print_above(out, &format!("{what}: {}", printable(note, "")));
+        self.spinner.print_above(out, &format!("{what}: {}", printable(note)));
     }
 
     /// Shows that the command is waiting for something else than an image.
     pub(crate) fn show(&mut self, text: &str, out: &mut Printer) {
-        self.spinner.set_message(out, printable(text, "\n"));
+        self.spinner.set_message(out, printable_except(text, "\n"));
     }
 
     pub(crate) fn update(&mut self, what: &str, progress: ImageProgress, out: &mut Printer) {

@@ -181,7 +181,7 @@ impl MigrationDisplay {
     /// several migrations and no terminal, prints nothing; each migration gets one summary line at
     /// the end.
     pub(crate) fn update(&mut self, out: &mut Printer, migration: &Migration) {
-        let followed = self.followed.entry(migration.name().into()).or_default();
+        let state = self.followed.entry(migration.name().into()).or_default();
         let prefix = if self.is_multiple {
             format!("{} {} ", migration.name(), migration.task)
         } else {
@@ -196,13 +196,22 @@ impl MigrationDisplay {
             return;
         }
 
-        if followed.spinner.is_none() {
-            followed.spinner = self.lines.as_ref().map(Spinner::within);
+        // On a terminal, each migration has a spinner.
+        if state.spinner.is_none() {
+            state.spinner = self.lines.as_ref().map(Spinner::within);
         }
 
-        for i in followed.phases_printed..migration.history.len() {
+        state.print_new_phases(out, migration, &prefix);
+        state.show_activity(out, migration, &prefix);
+    }
+}
+
+impl DisplayState {
+    /// Prints a line for each phase that the migration has entered since the last call.
+    fn print_new_phases(&mut self, out: &mut Printer, migration: &Migration, prefix: &str) {
+        for i in self.phases_printed..migration.history.len() {
             let line = phase_line(migration, i);
-            match &mut followed.spinner {
+            match &mut self.spinner {
                 None => out.note(format_args!("{}: {line}", migration.task)),
                 Some(spinner) => {
                     let succeeded = migration.history[i].phase() != MigrationPhase::Aborted;
@@ -211,13 +220,9 @@ impl MigrationDisplay {
                 }
             }
         }
-
-        followed.phases_printed = followed.phases_printed.max(migration.history.len());
-        followed.show_activity(out, migration, &prefix);
+        self.phases_printed = self.phases_printed.max(migration.history.len());
     }
-}
 
-impl DisplayState {
     /// Shows the migration's current activity. Without a terminal, prints only the progress of
     /// pre-copy.
     fn show_activity(&mut self, out: &mut Printer, migration: &Migration, about: &str) {

@@ -8,7 +8,7 @@ use super::escape::printable;
 /// Sanitizes a table cell: line breaks would break the row, and other control characters could
 /// manipulate the terminal.
 fn flat(cell: impl AsRef<str>) -> String {
-    printable(&cell.as_ref().replace(['\n', '\r', '\t'], " "), "")
+    printable(&cell.as_ref().replace(['\n', '\r', '\t'], " "))
 }
 
 /// Renders a table. If `heading` is empty, the header row is omitted.

@@ -11,33 +11,36 @@ pub(crate) fn rfc3339(ms: u64) -> String {
 /// Formats an age compactly, like kubectl's AGE column: `45s`, `3m5s`, `24h`. A `then_ms` of zero
 /// means that the time is unknown, and gives `-`.
 pub(crate) fn age(then_ms: u64, now_ms: u64) -> String {
-    const MINUTE: u64 = 60;
-    const HOUR: u64 = 3_600;
-    const DAY: u64 = 86_400;
-
     if then_ms == 0 {
         return "-".into();
     }
 
     // Saturate, so that clock skew doesn't produce a negative age.
     let seconds = now_ms.saturating_sub(then_ms) / 1000;
-    // The format changes at 2 and 10 minutes, at 3 and 8 hours, and at 2 and 8 days.
-    match seconds {
-        0..120 => format!("{seconds}s"),
-        120..600 => pair(seconds, MINUTE, "m", 1, "s"),
-        600..10_800 => format!("{}m", seconds / MINUTE),
-        10_800..28_800 => pair(seconds, HOUR, "h", MINUTE, "m"),
-        28_800..172_800 => format!("{}h", seconds / HOUR),
-        172_800..691_200 => pair(seconds, DAY, "d", HOUR, "h"),
-        _ => format!("{}d", seconds / DAY),
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
+    let days = hours / 24;
+
+    if minutes < 2 {
+        format!("{seconds}s")
+    } else if minutes < 10 {
+        format!("{minutes}m{}", unless_zero(seconds % 60, "s"))
+    } else if hours < 3 {
+        format!("{minutes}m")
+    } else if hours < 8 {
+        format!("{hours}h{}", unless_zero(minutes % 60, "m"))
+    } else if days < 2 {
+        format!("{hours}h")
+    } else if days < 8 {
+        format!("{days}d{}", unless_zero(hours % 24, "h"))
+    } else {
+        format!("{days}d")
     }
 }
 
-fn pair(seconds: u64, big: u64, big_name: &str, small: u64, small_name: &str) -> String {
-    match seconds % big / small {
-        0 => format!("{}{big_name}", seconds / big),
-        rest => format!("{}{big_name}{rest}{small_name}", seconds / big),
-    }
+/// Formats a number with its unit, or returns an empty string for zero.
+fn unless_zero(number: u64, unit: &str) -> String {
+    if number == 0 { String::new() } else { format!("{number}{unit}") }
 }
 
 /// Formats a count with a pluralized noun: `1 process`, `2 processes`.

@@ -248,21 +248,11 @@ fn agents(nodes: &[Object]) -> BTreeMap<&str, usize> {
 
 fn scheduler_table(view: &StatusView<'_>, has_leader: bool) -> String {
     let rows = view.schedulers.iter().map(|scheduler| {
-        let role = match (scheduler.reachable, scheduler.leader) {
-            (false, _) => "unreachable",
-            (true, _) if scheduler.cluster_id.is_empty() => "no data",
-            (true, _) if !scheduler.member => "other cluster",
-            (true, _) if !has_leader => "no leader",
-            (true, true) => "leader",
-            (true, false) if scheduler.learner => "learner",
-            (true, false) => "follower",
-        };
-
         let if_reachable = |text: String| if scheduler.reachable { text } else { "-".to_owned() };
         vec![
             scheduler.id.to_string(),
             scheduler.address.to_owned(),
-            role.to_owned(),
+            role(scheduler, has_leader).to_owned(),
             if_reachable(scheduler.term.to_string()),
             if_reachable(scheduler.applied.to_string()),
             if_reachable(scheduler.version.to_owned()),
@@ -276,6 +266,25 @@ fn scheduler_table(view: &StatusView<'_>, has_leader: bool) -> String {
     )
 }
 
+/// Returns a scheduler's Raft role, or the reason why it has none.
+fn role(scheduler: &SchedulerView<'_>, has_leader: bool) -> &'static str {
+    if !scheduler.reachable {
+        "unreachable"
+    } else if scheduler.cluster_id.is_empty() {
+        "no data"
+    } else if !scheduler.member {
+        "other cluster"
+    } else if !has_leader {
+        "no leader"
+    } else if scheduler.leader {
+        "leader"
+    } else if scheduler.learner {
+        "learner"
+    } else {
+        "follower"
+    }
+}
+
 /// Renders the status for people: the schedulers, any warnings, and the cluster's totals.
 fn text(view: &StatusView<'_>, has_leader: bool) -> String {
     let mut text = scheduler_table(view, has_leader);
@@ -286,32 +295,34 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
     }
 
     if !has_leader {
-        let voters = || view.schedulers.iter().filter(|scheduler| !scheduler.learner);
-        let reachable = voters().filter(|scheduler| scheduler.member).count();
-        let total = voters().count();
-        text.push_str(&format!(
-            "\nno leader ({reachable} of {total} schedulers reachable): the cluster is read-only\n"
-        ));
-        text.push_str(
-            "tasks keep running on nodes that can reach more than half of all nodes; on other \
-             nodes, tasks with a lease are frozen\n",
-        );
-        text.push_str(
-            "showing the last known state; if the schedulers are lost for good, see \
-             `clusterctl cluster recover`\n",
-        );
-        text.push_str(
-            "if only their addresses have changed, run `clusterctl scheduler add` with each new \
-             one\n",
-        );
+        text.push_str(&no_leader_notice(view));
     }
+    text + &totals(view)
+}
 
+/// Explains what the lack of a leader means, and what the user can do.
+fn no_leader_notice(view: &StatusView<'_>) -> String {
+    let voters = || view.schedulers.iter().filter(|scheduler| !scheduler.learner);
+    let reachable = voters().filter(|scheduler| scheduler.member).count();
+    let total = voters().count();
+    format!(
+        "\nno leader ({reachable} of {total} schedulers reachable): the cluster is read-only\n\
+         tasks keep running on nodes that can reach more than half of all nodes; on other nodes, \
+         tasks with a lease are frozen\n\
+         showing the last known state; if the schedulers are lost for good, see `clusterctl \
+         cluster recover`\n\
+         if only their addresses have changed, run `clusterctl scheduler add` with each new one\n"
+    )
+}
+
+/// Renders the numbers of nodes and tasks, the versions, and the cluster's identity.
+fn totals(view: &StatusView<'_>) -> String {
     let nodes = view.nodes.unwrap_or_default();
     let tasks = view.tasks.unwrap_or_default();
     let agents: Vec<String> =
         view.agents.iter().map(|(version, count)| format!("{version} ({count})")).collect();
 
-    text.push_str(&format!(
+    let text = format!(
         "\nnodes {} of {} ready, tasks {} of {} running\n\
          cluster version {}, agents {}, CIDR {}, index {}\n",
         nodes.ready,
@@ -322,7 +333,7 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
         if agents.is_empty() { "none".into() } else { agents.join(", ") },
         view.cluster_cidr,
         view.index
-    ));
+    );
 
     text + &format!("cluster {}, generation {}\n", view.cluster_id, view.generation)
 }
@@ -332,7 +343,7 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
     let mut warnings = scheduler_warnings(view);
 
     for (node, claims) in &view.unapproved_nodes {
-        let claims = printable(claims, "");
+        let claims = printable(claims);
         warnings.push(format!(
             "{node} claims {claims}, which no admin has allowed; if that is right, run \
              `clusterctl node approve {node}`"
@@ -350,8 +361,13 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
         warnings.push(format!("the cluster key is being rotated: {}", view.key_rotation));
     }
 
-    warnings.extend(view.hold.map(hold_warning));
-    warnings.extend(refusal_warning(view));
+    if let Some(index_by_node) = view.hold {
+        warnings.push(hold_warning(index_by_node));
+    }
+    if let Some(warning) = refusal_warning(view) {
+        warnings.push(warning);
+    }
+
     warnings
 }
 

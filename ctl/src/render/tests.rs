@@ -450,18 +450,18 @@ fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
 fn shown(objects: &[Object], format: Format, single: bool) -> String {
     let written = CapturedOutput::default();
     let mut out = Printer::to(written.clone());
-    out.objects(
-        objects,
-        PrintOptions {
-            format,
-            headers: true,
-            labels: false,
-            now_ms: NOW_MS,
-            scope: Scope::FULL_NAMES,
-        },
-        single,
-    )
-    .unwrap();
+    let style = PrintOptions {
+        format,
+        headers: true,
+        labels: false,
+        now_ms: NOW_MS,
+        scope: Scope::FULL_NAMES,
+    };
+    if single {
+        out.objects(objects, style).unwrap();
+    } else {
+        out.object_list(objects, style).unwrap();
+    }
     written.text()
 }
 

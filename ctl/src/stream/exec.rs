@@ -42,11 +42,12 @@ pub(crate) async fn run(
     let (requests, output) =
         open_streams(client, ExecRequest { message: Some(Input::Start(start)) }, call).await?;
 
-    // Every exit path from here drops `raw`, which restores the terminal.
-    let raw = (tty && stdin)
-        .then(RawMode::enter)
-        .transpose()
-        .context("failed to put the terminal into raw mode")?;
+    // Every exit path from here drops `raw_mode`, which restores the terminal.
+    let raw_mode = if tty && stdin {
+        Some(RawMode::enter().context("failed to put the terminal into raw mode")?)
+    } else {
+        None
+    };
 
     if stdin {
         // Reading stdin blocks, so it gets a thread of its own.
@@ -57,7 +58,7 @@ pub(crate) async fn run(
     }
 
     let code = relay(output, requests, tty, out).await;
-    drop(raw);
+    drop(raw_mode);
     Ok(ExitCode::from(code?))
 }
 
@@ -99,8 +100,8 @@ async fn relay(
         tokio::select! {
             response = output.message() => {
                 let response = response.map_err(stream_error)?.context(CONNECTION_LOST)?;
-                if let Some(code) = show(response, out)? {
-                    return Ok(code);
+                if let Some(exit_code) = print_response(response, out)? {
+                    return Ok(exit_code);
                 }
             }
             _ = resized.recv(), if tty => resize(&requests).await,
@@ -111,7 +112,7 @@ async fn relay(
 
 /// Prints one message of the remote command's stdout or stderr, or returns the command's exit code
 /// if the message carries it.
-fn show(response: ExecResponse, out: &mut Printer) -> std::io::Result<Option<u8>> {
+fn print_response(response: ExecResponse, out: &mut Printer) -> std::io::Result<Option<u8>> {
     match response.message {
         Some(Output::Stdout(bytes)) => out.bytes(&bytes)?,
         Some(Output::Stderr(bytes)) => out.error_bytes(&bytes)?,

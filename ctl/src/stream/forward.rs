@@ -56,6 +56,9 @@ impl Tunnel {
     pub(crate) async fn relay(mut self, stream: impl AsyncRead + AsyncWrite) {
         let (mut reader, mut writer) = split(stream);
         let requests = self.requests;
+
+        // This block owns `requests`, so the request stream ends when the local client stops
+        // sending.
         let upstream = async move {
             let mut buffer = vec![0; CHUNK_BYTES];
             while let Ok(count @ 1..) = reader.read(&mut buffer).await {

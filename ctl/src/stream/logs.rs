@@ -5,7 +5,6 @@ mod lines;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -85,6 +84,15 @@ pub(crate) async fn print_each(
     Ok(if all_read.await? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Why a log stream has closed.
+#[derive(PartialEq, Eq)]
+enum StreamEnd {
+    /// The log has ended.
+    Complete,
+    /// A followed stream has broken, and should be reopened.
+    Broken,
+}
+
 /// Streams the log of one task to the output.
 struct LogPrinter<'a> {
     options: &'a LogOptions,
@@ -145,7 +153,7 @@ impl<'a> LogPrinter<'a> {
     }
 
     async fn run(mut self) -> anyhow::Result<()> {
-        let copied = self.copy_all().await;
+        let printed = self.print_until_end().await;
         for line in std::mem::take(&mut self.lines).finish() {
             self.print_line(&line)?;
         }
@@ -155,24 +163,26 @@ impl<'a> LogPrinter<'a> {
             self.out.borrow_mut().log(stream, b"\n")?;
         }
 
-        copied
+        printed
     }
 
     /// Prints the log until it ends, and reopens a followed stream whenever it breaks.
-    async fn copy_all(&mut self) -> anyhow::Result<()> {
+    async fn print_until_end(&mut self) -> anyhow::Result<()> {
         let mut last_notice = String::new();
-        // The first attempt fails fast, and any error is final. Once a stream has been open, the
-        // cluster is known to exist, so later attempts wait for it.
-        let mut retry = RetryPolicy::FailFast;
+        let mut is_first_attempt = true;
         loop {
+            // The first attempt fails fast, and any error is final. Once a stream has been open,
+            // the cluster is known to exist, so later attempts wait for it.
+            let retry =
+                if is_first_attempt { RetryPolicy::FailFast } else { RetryPolicy::UntilTimeout };
             let open = async |channel| containers(channel).logs(self.request.clone()).await;
             match self.client.call_with(retry, Some(ATTEMPT_TIMEOUT), open).await {
                 Ok(stream) => {
-                    if self.copy(stream).await?.is_break() {
+                    if self.print_stream(stream).await? == StreamEnd::Complete {
                         return Ok(());
                     }
                 }
-                Err(error) if retry == RetryPolicy::FailFast => return Err(error.into()),
+                Err(error) if is_first_attempt => return Err(error.into()),
                 // The task was deleted while the stream was broken, so its log has ended.
                 Err(error) if error.code() == Some(Code::NotFound) => return Ok(()),
                 Err(CallError::Refused(status)) if Client::is_retryable(&status) => {
@@ -185,23 +195,22 @@ impl<'a> LogPrinter<'a> {
                 Err(error) => return Err(error.into()),
             }
 
-            retry = RetryPolicy::UntilTimeout;
+            is_first_attempt = false;
             tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    /// Prints the log lines from a gRPC stream until it closes. Returns `Continue` if a followed
-    /// stream broke and should be reopened.
-    async fn copy(
+    /// Prints the log lines from a gRPC stream until it closes.
+    async fn print_stream(
         &mut self,
         mut stream: Streaming<LogsResponse>,
-    ) -> anyhow::Result<ControlFlow<()>> {
+    ) -> anyhow::Result<StreamEnd> {
         loop {
             let response = match stream.message().await {
                 Ok(Some(response)) => response,
-                Ok(None) => return Ok(ControlFlow::Break(())),
+                Ok(None) => return Ok(StreamEnd::Complete),
                 Err(status) if self.options.follow && Client::is_retryable(&status) => {
-                    return Ok(ControlFlow::Continue(()));
+                    return Ok(StreamEnd::Broken);
                 }
                 Err(status) => return Err(CallError::from(status).into()),
             };
@@ -210,9 +219,9 @@ impl<'a> LogPrinter<'a> {
             }
 
             // Resume the next stream where this one left off.
-            let after = response.cursor.or(self.request.after);
-            self.request =
-                LogsRequest { after, tail_lines: None, since: None, ..self.request.clone() };
+            self.request.after = response.cursor.or(self.request.after);
+            self.request.tail_lines = None;
+            self.request.since = None;
         }
     }
 

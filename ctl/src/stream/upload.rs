@@ -27,29 +27,38 @@ pub(crate) fn checked_size(path: &Path) -> Result<u64> {
     Ok(metadata.len())
 }
 
-/// Streams a file of `size` bytes to the RPC `import`. If the scheduler fails during the upload,
+/// Streams a file of `size_bytes` to the RPC `import`. If the scheduler fails during the upload,
 /// the upload restarts on another scheduler.
 pub(crate) async fn send<T>(
     client: &Client,
-    (path, size): (&Path, u64),
+    path: &Path,
+    size_bytes: u64,
     import: impl AsyncFn(Channel, BoxStream<'static, Bytes>) -> Result<Response<T>, Status>,
     out: &Printer,
 ) -> Result<T> {
-    let progress = UploadProgress::new(out, size);
+    let progress = UploadProgress::new(out, size_bytes);
     // A request stream can't return an error. After a read error it ends early, and the scheduler
     // rejects the truncated upload. The real cause is kept here, to be reported instead.
-    let read_error = Arc::new(OnceLock::new());
+    let read_error = Arc::new(OnceLock::<std::io::Error>::new());
     let attempt = async |channel| {
         let read_error = Arc::clone(&read_error);
         let mut count_progress = progress.counter();
-        let chunks =
-            ReaderStream::with_capacity(tokio::fs::File::open(path).await?, UPLOAD_CHUNK_BYTES)
-                .map_while(move |chunk| {
-                    chunk.inspect(&mut count_progress).map_err(|error| read_error.set(error)).ok()
-                });
+        let file = tokio::fs::File::open(path).await?;
+        let reads = ReaderStream::with_capacity(file, UPLOAD_CHUNK_BYTES);
+        let chunks = reads.map_while(move |read| match read {
+            Ok(chunk) => {
+                count_progress(&chunk);
+                Some(chunk)
+            }
+            Err(error) => {
+                read_error.get_or_init(|| error);
+                None
+            }
+        });
         import(channel, Box::pin(chunks)).await
     };
-    let imported = client.call_with(RetryPolicy::FailFast, None, attempt).await;
+    let attempt_timeout = None;
+    let imported = client.call_with(RetryPolicy::FailFast, attempt_timeout, attempt).await;
 
     if let Some(error) = read_error.get() {
         bail!("failed to read {}: {error}", path.display());

@@ -24,10 +24,12 @@ pub(crate) async fn wait_for_hosts(
     workloads: Vec<&Workload>,
     out: &mut Printer,
 ) -> Result<()> {
-    let routes =
-        workloads.into_iter().flat_map(|workload| &workload.spec).flat_map(|spec| &spec.ingress);
+    let specs = workloads.into_iter().filter_map(|workload| workload.spec.as_ref());
+    let hosts: BTreeSet<_> =
+        specs.flat_map(|spec| &spec.ingress).map(|route| &route.host).collect();
+
     let deadline = Instant::now() + HOSTS_TIMEOUT;
-    for host in routes.map(|route| &route.host).collect::<BTreeSet<_>>() {
+    for host in hosts {
         let ready = wait_for_decision(client, host, deadline, out).await?;
         ensure!(
             !ready.failed,

@@ -35,10 +35,10 @@ pub(crate) async fn wait_until_finished(
     let waiting = with_timeout(client, &what, out, async |out| {
         let finished = watch_progress(client, &names, out).await?;
         // An aborted migration is over for the user only once the source has resumed the task.
-        for migration in
-            finished.iter().filter(|migration| migration.phase() == MigrationPhase::Aborted)
-        {
-            aborted::wait_until_released(client, migration, out).await?;
+        for migration in &finished {
+            if migration.phase() == MigrationPhase::Aborted {
+                aborted::wait_until_released(client, migration, out).await?;
+            }
         }
         Ok(finished)
     });
@@ -72,7 +72,7 @@ pub(crate) async fn print_summaries(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     for migration in ended {
-        summary(client, migration, format == Format::Wide, out).await?;
+        print_summary(client, migration, format == Format::Wide, out).await?;
     }
     Ok(())
 }
@@ -111,6 +111,7 @@ async fn watch_progress(
                  `clusterctl get tasks` to see where the task runs",
                 removed.name()
             ),
+            // None of the migrations exists, which is reported below.
             WatchEvent::Synced if latest.is_empty() => break,
             WatchEvent::Synced | WatchEvent::Restarted => {}
         }
@@ -135,7 +136,7 @@ fn is_cleaned_or_aborted(migration: &Migration) -> bool {
 
 /// Prints a one-line outcome of a migration. With `wide`, first prints tables of its phases,
 /// pre-copy rounds, steps and statistics.
-async fn summary(
+async fn print_summary(
     client: &Client,
     migration: &Migration,
     wide: bool,
@@ -151,27 +152,17 @@ async fn summary(
         }
     }
 
-    let Migration { task, source, target, failure, .. } = migration;
-    let name = migration.name();
-    match migration.phase() {
-        MigrationPhase::Aborted => {
-            out.warning(format_args!("migration/{name} was aborted: {}", reason(failure)));
-            if failure.lines().nth(1).is_some() {
-                out.note(format_args!(
-                    "run `clusterctl describe migration {name}` to see the end of the CRIU log"
-                ));
-            }
+    if migration.phase() == MigrationPhase::Aborted {
+        return print_abort(client, migration, out).await;
+    }
 
-            let state = aborted::describe_task_state(client, migration).await?;
-            out.line(format_args!("task/{task} {state}"))?;
-            return Ok(());
-        }
-        MigrationPhase::Resumed | MigrationPhase::Filled => {
-            out.warning(format_args!(
-                "{source} has not removed the task's files yet; it will clean them up later"
-            ));
-        }
-        _ => {}
+    let Migration { task, source, target, .. } = migration;
+    let awaits_cleanup =
+        matches!(migration.phase(), MigrationPhase::Resumed | MigrationPhase::Filled);
+    if awaits_cleanup {
+        out.warning(format_args!(
+            "{source} has not removed the task's files yet; it will clean them up later"
+        ));
     }
 
     let frozen = match migration.freeze.us() {
@@ -180,5 +171,27 @@ async fn summary(
     };
     out.line(format_args!("task/{task} migrated to {target}{frozen}"))?;
 
+    Ok(())
+}
+
+/// Prints why a migration was aborted, and what has become of its task.
+async fn print_abort(
+    client: &Client,
+    migration: &Migration,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let Migration { task, failure, .. } = migration;
+    let name = migration.name();
+    out.warning(format_args!("migration/{name} was aborted: {}", reason(failure)));
+
+    let has_criu_log = failure.lines().count() > 1;
+    if has_criu_log {
+        out.note(format_args!(
+            "run `clusterctl describe migration {name}` to see the end of the CRIU log"
+        ));
+    }
+
+    let state = aborted::describe_task_state(client, migration).await?;
+    out.line(format_args!("task/{task} {state}"))?;
     Ok(())
 }

@@ -26,15 +26,15 @@ pub(crate) async fn wait_until_restored(
     let mut tasks = WatchCache::<Task>::open(client, Selection::any_of("name", [id])).await?;
     let mut spinner = Spinner::new(out);
     let started = Instant::now();
-    let mut first_failure = None::<Instant>;
+    let mut first_failure: Option<Instant> = None;
 
     let node = loop {
         let task = tasks.objects.get(id).with_context(|| format!("task/{id} was deleted"))?;
         // There is no progress to report once the task is running.
         let Some(progress) = restore_progress(task) else { break &task.node };
         spinner.set_message(out, progress);
-        if task.phase() == TaskPhase::Failed {
-            first_failure.get_or_insert_with(Instant::now);
+        if task.phase() == TaskPhase::Failed && first_failure.is_none() {
+            first_failure = Some(Instant::now());
         }
 
         let failing_for = first_failure.map(|since| since.elapsed()).unwrap_or_default();
@@ -43,7 +43,9 @@ pub(crate) async fn wait_until_restored(
         }
 
         // Wake up even without a change, because `restore_failure` depends on the time.
-        tokio::time::timeout(POLL_INTERVAL, tasks.changed()).await.unwrap_or(Ok(()))?;
+        if let Ok(changed) = tokio::time::timeout(POLL_INTERVAL, tasks.changed()).await {
+            changed?;
+        }
     };
 
     drop(spinner);

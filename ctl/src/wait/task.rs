@@ -34,7 +34,9 @@ pub(crate) async fn set_paused(
             current.pause_requested == paused,
             "task {name} has exited, or was paused or unpaused by another request"
         );
-        Ok((current.paused == paused).then(|| current.clone()))
+
+        let is_applied = current.paused == paused;
+        Ok(is_applied.then(|| current.clone()))
     };
 
     let mut done = with_timeout(client, "waiting for the task's node", out, async |out| {
@@ -63,10 +65,10 @@ pub(crate) async fn wait_for_tasks<T>(
     let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
 
     loop {
-        for (initial, result) in
-            tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none())
-        {
-            *result = judge(initial, cache.objects.get(initial.name()))?;
+        for (initial, result) in tasks.iter().zip(&mut results) {
+            if result.is_none() {
+                *result = judge(initial, cache.objects.get(initial.name()))?;
+            }
         }
 
         // The spinner shows the first task that has no result yet.

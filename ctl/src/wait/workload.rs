@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dray_api::Object;
-use dray_api::wait::{READY, STABILIZING, Verdict, last_release, release};
+use dray_api::wait::{READY, STABILIZING, Verdict, judge_revision, last_release};
 use dray_client::{Client, Selection};
 use dray_proto::time::WireTime;
 use dray_proto::v1::{Workload, WorkloadStatus, WorkloadType};
@@ -65,34 +65,36 @@ impl WaitGoal {
 
     /// Decides whether the goal is met. `workload` is `None` once it is deleted.
     fn judge(&self, workload: Option<&Workload>) -> Verdict {
-        let Some((workload, status)) =
-            workload.and_then(|workload| Some((workload, workload.status.as_ref()?)))
-        else {
+        let Some(workload @ Workload { status: Some(status), .. }) = workload else {
             return Verdict::Failed("the workload was deleted".into());
         };
+        let ready_count = format!("{} of {} ready", status.ready, status.wanted);
 
-        let count = format!("{} of {} ready", status.ready, status.wanted);
+        let accepts_any_revision = self.revision == 0;
+        if accepts_any_revision && !status.deleting {
+            // A cron workload runs on its schedule, so there are no replicas to wait for.
+            if is_cron(workload) {
+                return Verdict::Met(next_run(status));
+            }
+            // Tasks of the old revision count too, so a rolling update needn't finish.
+            if status.rollout.is_some() {
+                return if status.ready >= status.wanted {
+                    Verdict::Met(ready_count)
+                } else {
+                    Verdict::Pending(ready_count)
+                };
+            }
+        }
+
+        let revision = if accepts_any_revision { status.revision } else { self.revision };
+        // All tasks are ready, but haven't been for long.
         let is_stabilizing =
             workload.condition(READY).is_some_and(|ready| ready.reason == STABILIZING);
-        // A goal's revision of zero accepts any revision, so the current one is judged.
-        let revision = if self.revision == 0 { status.revision } else { self.revision };
-        let is_any_revision = self.revision == 0 && !status.deleting;
-
-        if is_any_revision && is_cron(workload) {
-            // A cron workload runs on its schedule, so there are no replicas to wait for.
-            Verdict::Met(next_run(status))
-        } else if is_any_revision && status.rollout.is_some() {
-            // Tasks of the old revision count too, so the rolling update needn't finish.
-            if status.ready >= status.wanted {
-                Verdict::Met(count)
-            } else {
-                Verdict::Pending(count)
-            }
-        } else if is_stabilizing && !self.must_stay_ready && revision == status.revision {
-            Verdict::Met(count)
-        } else {
-            release(workload, revision)
+        if is_stabilizing && !self.must_stay_ready && revision == status.revision {
+            return Verdict::Met(ready_count);
         }
+
+        judge_revision(workload, revision)
     }
 
     /// Puts the workload's name before a verdict's message.
@@ -140,8 +142,10 @@ async fn watch_goals(
     loop {
         // The message of the first goal that is still pending.
         let mut pending = None;
-        for (goal, result) in goals.iter().zip(&mut results).filter(|(_, result)| result.is_none())
-        {
+        for (goal, result) in goals.iter().zip(&mut results) {
+            if result.is_some() {
+                continue;
+            }
             match goal.judge(workloads.objects.get(&goal.workload)) {
                 Verdict::Met(message) => *result = Some(goal.describe(&message)),
                 Verdict::Pending(message) => {
@@ -155,7 +159,9 @@ async fn watch_goals(
         // Rate-limit the progress messages. One that is held back is shown when its time comes,
         // even if nothing changes until then.
         if Instant::now() < next_progress_at {
-            timeout_at(next_progress_at, workloads.changed()).await.unwrap_or(Ok(()))?;
+            if let Ok(changed) = timeout_at(next_progress_at, workloads.changed()).await {
+                changed?;
+            }
         } else {
             spinner.set_message(out, pending);
             next_progress_at = Instant::now() + PROGRESS_INTERVAL;

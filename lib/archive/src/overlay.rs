@@ -74,19 +74,21 @@ pub(crate) fn differences(
         let image = parent.image.find(name);
         let difference = Difference { path, entry, image: image.as_ref(), replaces: false };
         let FileContent::Directory(directory) = &entry.content else {
-            // A replacing directory already hides all of the image's files, so a whiteout in it
-            // says nothing new.
-            return if parent.replaces && is_whiteout(entry) { Ok(()) } else { visit(difference) };
+            // A directory that replaces the image's already hides all of the image's files, so a
+            // whiteout in it says nothing new.
+            let is_redundant = parent.replaces && is_whiteout(entry);
+            return if is_redundant { Ok(()) } else { visit(difference) };
         };
 
-        // `image` is what the image has at this path, and `visible` is what shows through from it.
+        // `image` is what the image has at this path, and `shown` is what shows through from it.
         // They differ if the directory is opaque or has been renamed.
-        let visible = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
+        let shown = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
         let image = image.clone().unwrap_or_default();
-        let merged =
-            MergedDir { replaces: parent.replaces || visible != image, image, shown: visible };
-        visit(Difference { replaces: merged.replaces, ..difference })?;
-        if merged.replaces {
+        let replaces = parent.replaces || shown != image;
+        visit(Difference { replaces, ..difference })?;
+
+        let merged = MergedDir { image, shown, replaces };
+        if replaces {
             visit_renamed(path, &merged, &names(directory)?, visit)?;
         }
 
@@ -134,12 +136,9 @@ fn visit_renamed(
         let replaces = !shown.directories.is_empty();
         visit(Difference { path: &path, entry: &found, image: image.as_ref(), replaces })?;
 
-        visit_renamed(
-            &path,
-            &MergedDir { image: image.unwrap_or_default(), shown, replaces },
-            &[],
-            visit,
-        )?;
+        // The upper layer has nothing at this path, so it covers no names below it.
+        let child = MergedDir { image: image.unwrap_or_default(), shown, replaces };
+        visit_renamed(&path, &child, &[], visit)?;
     }
 
     Ok(())

@@ -122,11 +122,11 @@ impl<W: Write> Packer<W> {
         // entries.
         let mut content = file.take(stat.st_size.unsigned_abs());
         self.archive.append_data(&mut header, path, &mut content)?;
-        // The limit is the number of bytes that the header promised but the file didn't have.
-        match content.limit() {
-            0 => Ok(()),
-            _ => Err(io::Error::other("file was truncated while being read; try again")),
+        let missing_bytes = content.limit();
+        if missing_bytes > 0 {
+            return Err(io::Error::other("file was truncated while being read; try again"));
         }
+        Ok(())
     }
 
     pub(crate) fn finish(self) -> io::Result<()> {

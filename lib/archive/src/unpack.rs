@@ -104,13 +104,13 @@ impl<'a> Unpacker<'a> {
             (Some(parent), Some(name)) if !to.path.is_dir() => (parent, name),
             _ => (to.path, OsStr::new(to.name)),
         };
+        let ends_with_slash = to.path.as_os_str().as_encoded_bytes().ends_with(b"/");
 
         Ok(Unpacker {
             to,
             root: open(root)?.into(),
             top: top.into(),
-            wants_directory: root != to.path
-                && to.path.as_os_str().as_encoded_bytes().ends_with(b"/"),
+            wants_directory: root != to.path && ends_with_slash,
             temporary: format!(".dray-cp-{:016x}", RandomState::new().hash_one(())),
             directories: Vec::new(),
             skipped: Vec::new(),
@@ -168,6 +168,7 @@ impl<'a> Unpacker<'a> {
 
     /// Creates a file or link under the temporary name, then renames it to `path`.
     fn replace(&self, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        // As in cp(1), a single file can't be copied to a missing `name/`.
         if self.wants_directory && path == self.top {
             return Err(io::Error::other(format!(
                 "directory {} not found",

@@ -177,10 +177,12 @@ impl Client {
         let response =
             response.map_err(|_| Status::unavailable(format!("scheduler {name} is unreachable")));
         // A call that is refused at once has its gRPC status in the response's headers.
-        let status = response
-            .as_ref()
-            .map_or_else(|status| Some(status.clone()), |ok| Status::from_header_map(ok.headers()));
-        if status.is_some_and(|status| Client::is_retryable(&status)) {
+        let is_retryable = match &response {
+            Ok(response) => Status::from_header_map(response.headers())
+                .is_some_and(|status| Client::is_retryable(&status)),
+            Err(status) => Client::is_retryable(status),
+        };
+        if is_retryable {
             self.current.store((index + 1) % self.schedulers.len(), Ordering::Relaxed);
         }
 
@@ -211,9 +213,12 @@ impl Client {
             let time_left = deadline.saturating_duration_since(Instant::now());
             // The default deadline only ends the retries. Unlike an explicit timeout, it doesn't
             // interrupt an attempt that has no limit of its own.
-            let limit = attempt_timeout
-                .map(|limit| limit.min(time_left))
-                .or(self.timeout.map(|_| time_left));
+            let limit = match attempt_timeout {
+                Some(limit) => Some(limit.min(time_left)),
+                None if self.timeout.is_some() => Some(time_left),
+                None => None,
+            };
+
             let status = match with_timeout(limit, request(scheduler.channel.clone())).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,

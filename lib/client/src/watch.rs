@@ -100,8 +100,8 @@ impl<T: Kind> Watch<'_, T> {
                     Err(error) => return Err(error),
                 }
 
-                // The watch can't resume: the initial list was incomplete, or the scheduler no
-                // longer has the log. An index of zero asks for all objects again.
+                // A watch that isn't synced can't resume: its initial list was incomplete, or the
+                // scheduler no longer has the log. All objects are sent again, from index zero.
                 if !self.synced {
                     self.after = 0;
                     return Ok(WatchEvent::Restarted);
@@ -116,7 +116,7 @@ impl<T: Kind> Watch<'_, T> {
                         return Ok(change);
                     }
                 }
-                Ok(None) => self.pause().await,
+                Ok(None) => self.drop_stream_and_wait().await,
                 Err(status) => self.handle_stream_error(status).await?,
             }
         }
@@ -149,7 +149,7 @@ impl<T: Kind> Watch<'_, T> {
         }
     }
 
-    async fn pause(&mut self) {
+    async fn drop_stream_and_wait(&mut self) {
         self.stream = None;
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
@@ -161,7 +161,7 @@ impl<T: Kind> Watch<'_, T> {
         } else if !Client::is_retryable(&status) {
             return Err(CallError::from(status));
         }
-        self.pause().await;
+        self.drop_stream_and_wait().await;
         Ok(())
     }
 

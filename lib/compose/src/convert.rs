@@ -57,35 +57,37 @@ pub(crate) fn project(merged: &MergedProject<'_>, report: &mut Diagnostics) -> P
         builds: Vec::new(),
     };
     let converted = workloads(&mut cx);
-    let (workloads, inactive) = cx.report.keep(converted).unwrap_or_default();
-
-    let manifests_of = |wanted| {
-        cx.objects
-            .iter()
-            .filter(|((kind, _), _)| *kind == wanted)
-            .map(|(_, node)| Manifest(node.clone()))
-            .collect()
-    };
-    let secrets = manifests_of(DataKind::Secret);
-
-    let configs = manifests_of(DataKind::Config);
-    // The generated namespace takes its source location from the project's `name`, if any.
-    let origin = merged.root.find("name").unwrap_or(&merged.root);
-    let mut namespace = origin.with_keys(&[("apiVersion", "dray/v1"), ("kind", "Namespace")]);
-    namespace.set("metadata.name", origin.with_text(&merged.name));
-    namespace.set("metadata.labels", origin.with_keys(&[(PROJECT_LABEL, &merged.name)]));
+    let (workloads, inactive) = cx.report.ok_or_record(converted).unwrap_or_default();
 
     Project {
         name: merged.name.clone(),
-        namespace: Manifest(namespace),
-        secrets,
-        configs,
+        namespace: namespace_manifest(merged),
+        secrets: manifests_of(&cx, DataKind::Secret),
+        configs: manifests_of(&cx, DataKind::Config),
         external: cx.external,
         workloads,
         inactive,
         builds: cx.builds,
         warnings: Vec::new(),
     }
+}
+
+fn namespace_manifest(merged: &MergedProject<'_>) -> Manifest {
+    // The generated namespace takes its source location from the project's `name`, if any.
+    let origin = merged.root.find("name").unwrap_or(&merged.root);
+    let mut namespace = origin.with_keys(&[("apiVersion", "dray/v1"), ("kind", "Namespace")]);
+    namespace.set("metadata.name", origin.with_text(&merged.name));
+    namespace.set("metadata.labels", origin.with_keys(&[(PROJECT_LABEL, &merged.name)]));
+    Manifest(namespace)
+}
+
+/// Returns the Secrets or the Configs that the conversion has generated.
+fn manifests_of(cx: &Context<'_>, wanted: DataKind) -> Vec<Manifest> {
+    cx.objects
+        .iter()
+        .filter(|((kind, _), _)| *kind == wanted)
+        .map(|(_, node)| Manifest(node.clone()))
+        .collect()
 }
 
 /// Returns the workloads to apply, and the names of the workloads that belong to inactive Compose
@@ -122,9 +124,9 @@ fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
         let containers = manifest.0.items_at("spec.template.containers")?;
         for port in containers.iter().flat_map(|container| container.items_at("ports")).flatten() {
             let protocol = port.text_at("protocol")?.unwrap_or("tcp");
-            claims.extend(
-                port.text_at("publish")?.map(|number| (format!("port {number}/{protocol}"), port)),
-            );
+            if let Some(number) = port.text_at("publish")? {
+                claims.push((format!("port {number}/{protocol}"), port));
+            }
         }
     }
 
@@ -163,25 +165,22 @@ fn manifest(
     groups: &[ServiceGroup<'_>],
 ) -> Manifest {
     let mut manifest = document(main.node, "Workload", &group.name, &cx.merged.name);
-    let mut spec = cx.run(deploy::STEPS, main);
-    let connected = network::connect(cx, group, groups, &mut spec);
-    cx.report.keep(connected);
+    let mut spec = cx.convert_service(deploy::STEPS, main);
+    let converted = network::convert(cx, group, groups, &mut spec);
+    cx.report.ok_or_record(converted);
     // Charge the generated spec to the conversion's size budget.
-    cx.report.keep(cx.inputs.budget.spend_on(&spec));
+    cx.report.ok_or_record(cx.inputs.budget.spend_on(&spec));
 
     let mut containers = Vec::new();
     for service in group.containers() {
-        let mut container = cx.run(container::STEPS, service);
-        if group.is_sidecar(service) {
-            merge(&mut container, cx.run(&[deploy::sidecar_restart], service));
-            group.retry_early_sidecar(service, &mut container, cx.report);
-        }
-        containers.push((service, container));
+        containers.push((service, convert_container(cx, group, service)));
 
+        // Any service's `pid` and labels apply to the whole workload.
         if let Some(pid) = service.node.find("pid") {
             spec.set("template.shareProcessNamespace", pid.with_plain(true));
         }
-        merge(manifest.slot_at("metadata.labels"), cx.run(&[deploy::labels], service));
+        let labels = cx.convert_service(&[deploy::labels], service);
+        merge(manifest.slot_at("metadata.labels"), labels);
     }
 
     add_containers(&mut spec, group, containers);
@@ -190,11 +189,25 @@ fn manifest(
         merge(&mut spec, extra.clone());
     }
 
-    group.check(main, &spec, cx.report);
+    group.check_shared_spec(main, &spec, cx.report);
     *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) = main.node.with_text(&cx.merged.name);
     manifest.set("spec", spec);
 
     Manifest(manifest)
+}
+
+/// Converts one service of a group to a container. A sidecar gets its own restart policy.
+fn convert_container<'a>(
+    cx: &mut Context<'_>,
+    group: &ServiceGroup<'a>,
+    service: &Service<'a>,
+) -> Node {
+    let mut container = cx.convert_service(container::STEPS, service);
+    if group.is_sidecar(service) {
+        merge(&mut container, cx.convert_service(&[deploy::sidecar_restart], service));
+        group.retry_early_sidecar(service, &mut container, cx.report);
+    }
+    container
 }
 
 /// Adds the containers of a group of Compose services to its workload spec. The main container
@@ -212,12 +225,15 @@ fn add_containers(
         spec.push("template.initContainers", container);
     }
 
-    let awaited = long_running.iter().filter(|(service, _)| group.is_awaited(service));
-    for name in
-        awaited.filter_map(|(_, container)| container.find("name").cloned()).collect::<Vec<_>>()
-    {
-        // The first long-running container is the main one.
-        long_running[0].1.push("dependsOn", name);
+    let awaited_names: Vec<Node> = long_running
+        .iter()
+        .filter(|(service, _)| group.is_awaited(service))
+        .filter_map(|(_, container)| container.find("name").cloned())
+        .collect();
+    if let Some((_, main_container)) = long_running.first_mut() {
+        for name in awaited_names {
+            main_container.push("dependsOn", name);
+        }
     }
 
     for (_, container) in long_running {
@@ -232,9 +248,9 @@ fn document(origin: &Node, kind: &str, name: &str, namespace: &str) -> Node {
 }
 
 impl<'a> Context<'a> {
-    /// Runs every conversion step on a Compose service, recording errors instead of stopping at the
-    /// first.
-    fn run(&mut self, steps: &[ConvertStep], service: &Service<'_>) -> Node {
+    /// Runs every conversion step on a Compose service, and returns the manifest fields that they
+    /// set. Records errors instead of stopping at the first.
+    fn convert_service(&mut self, steps: &[ConvertStep], service: &Service<'_>) -> Node {
         let mut fields = service.node.with_keys(&[]);
         if self.inputs.budget.is_used_up() {
             return fields;
@@ -242,16 +258,16 @@ impl<'a> Context<'a> {
 
         for step in steps {
             let done = step(self, service, &mut fields);
-            self.report.keep(done);
+            self.report.ok_or_record(done);
         }
 
-        self.report.keep(self.inputs.budget.spend_on(&fields));
+        self.report.ok_or_record(self.inputs.budget.spend_on(&fields));
         fields
     }
 
     /// Looks up the top-level definition of a volume, network, secret or config in the Compose
     /// file.
-    fn defined(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
+    fn find_definition(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
         let all = self.merged.root.entries_at(section)?;
         let Some((_, definition)) = all.iter().find(|(known, _)| known == name) else {
             let known = all.iter().map(|(known, _)| known.as_str());

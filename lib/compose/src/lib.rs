@@ -224,8 +224,10 @@ fn convert_from(
     let mut report = Diagnostics::default();
     let merged = read::project(&inputs, files, options, &mut report);
     // Converting an incomplete tree would only produce follow-up errors for the same mistakes.
-    let merged = report.keep(merged).filter(|_| report.is_ok());
-    let project = merged.map(|merged| convert::project(&merged, &mut report));
+    let project = match report.ok_or_record(merged) {
+        Some(merged) if report.is_ok() => Some(convert::project(&merged, &mut report)),
+        _ => None,
+    };
 
     // Other errors may be mere consequences of the exhausted budget, so report only that.
     if inputs.budget.is_used_up() {
@@ -233,10 +235,9 @@ fn convert_from(
         return Err(vec![inputs.location(first).diagnostic(TOO_LARGE)]);
     }
 
-    match (project, report.finish()) {
-        (Some(project), (errors, warnings)) if errors.is_empty() => {
-            Ok(Project { warnings, ..project })
-        }
-        (_, (errors, _)) => Err(errors),
+    let (errors, warnings) = report.finish();
+    match project {
+        Some(project) if errors.is_empty() => Ok(Project { warnings, ..project }),
+        _ => Err(errors),
     }
 }

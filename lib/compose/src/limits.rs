@@ -72,23 +72,27 @@ impl Budget {
 
 /// Refuses a tree with an overlong key, list or mapping.
 pub(crate) fn check_shape(node: &Node) -> Result {
-    let (items, entries) = match &node.value {
-        Value::List(items) => (&items[..], &[][..]),
-        Value::Map(entries) => (&[][..], &entries[..]),
+    let length = match &node.value {
+        Value::List(items) => items.len(),
+        Value::Map(entries) => entries.len(),
         Value::Missing | Value::Null | Value::Text(_) | Value::Plain(_) => return Ok(()),
     };
-    if items.len() + entries.len() > ENTRIES_MAX {
+    if length > ENTRIES_MAX {
         return Err(node.diagnostic(format!("has more than {ENTRIES_MAX} entries")));
     }
 
-    for item in items {
-        check_shape(item)?;
-    }
-    for (key, value) in entries {
-        if key.len() > KEY_BYTES_MAX {
-            return Err(value.diagnostic(format!("the key exceeds {KEY_BYTES_MAX} bytes")));
+    if let Value::List(items) = &node.value {
+        for item in items {
+            check_shape(item)?;
         }
-        check_shape(value)?;
+    }
+    if let Value::Map(entries) = &node.value {
+        for (key, value) in entries {
+            if key.len() > KEY_BYTES_MAX {
+                return Err(value.diagnostic(format!("the key exceeds {KEY_BYTES_MAX} bytes")));
+            }
+            check_shape(value)?;
+        }
     }
 
     Ok(())

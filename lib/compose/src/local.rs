@@ -124,7 +124,9 @@ fn walk(root: &Path) -> io::Result<Vec<ListedFile>> {
     let real_root = root.canonicalize()?;
     let mut found = Vec::new();
     let mut pending = vec![root.to_owned()];
-    while let Some(path) = pending.pop().filter(|_| found.len() <= FILES_MAX) {
+    while found.len() <= FILES_MAX
+        && let Some(path) = pending.pop()
+    {
         let metadata = fs::metadata(&path)?;
         // In Docker, a symlink that points outside the mounted directory never exposes a host file.
         let is_inside = path.canonicalize()?.starts_with(&real_root);

@@ -56,22 +56,13 @@ pub(crate) fn project<'a>(
 ) -> Result<MergedProject<'a>> {
     let first = files.first().map_or(Path::new("-"), |(path, _)| path);
     let dir = dir_of(inputs, first);
-    let mut variables = with_files(inputs, &Scope::new(inputs), &options.env_files, &dir)?;
+    let mut variables = with_env_files(inputs, &Scope::new(inputs), &options.env_files, &dir)?;
     let mut documents = Vec::new();
     for (path, text) in files {
         documents.extend(parse(inputs, path, text, &dir)?);
     }
 
-    // The name comes from the options, the environment, the last file that has one, or the
-    // directory, in this order.
-    let requested_name = options.name.clone().or_else(|| variables.get(NAME_VARIABLE));
-    let name_in_file = documents.iter().rev().find_map(|document| document.find("name"));
-    let name = match (requested_name.filter(|name| !name.is_empty()), name_in_file) {
-        (Some(name), _) => name,
-        (None, Some(name)) => variables::expand(name.text()?, &|name| variables.get(name))
-            .map_err(|why| name.diagnostic(why))?,
-        (None, None) => dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase(),
-    };
+    let name = project_name(options, &variables, &documents, &dir)?;
     if name.len() > KEY_BYTES_MAX {
         return Err(inputs.location(first).diagnostic("the project's name is too long"));
     }
@@ -83,20 +74,44 @@ pub(crate) fn project<'a>(
         return Err(inputs.location(first).diagnostic(problem));
     }
 
-    let root = Reader::new(inputs, &variables, report, 0).merged(&documents)?;
+    let include_depth = 0;
+    let root = Reader::new(inputs, &variables, report, include_depth).merged(&documents)?;
     check_services(&root)?;
     Ok(MergedProject {
         inputs,
         dir: inputs.source.real_path(&dir).unwrap_or(dir),
-        name: name
-            .to_lowercase()
-            .replace(|c: char| !c.is_ascii_alphanumeric(), "-")
-            .trim_matches('-')
-            .into(),
+        name: as_namespace(&name),
         root,
         variables,
         profiles,
     })
+}
+
+/// Returns the project's name as it is written. It comes from the options, the environment, the
+/// last file that has one, or the directory, in this order.
+fn project_name(
+    options: &ComposeOptions,
+    variables: &Scope<'_>,
+    documents: &[Node],
+    dir: &Path,
+) -> Result<String> {
+    let requested = options.name.clone().or_else(|| variables.get(NAME_VARIABLE));
+    if let Some(name) = requested.filter(|name| !name.is_empty()) {
+        return Ok(name);
+    }
+
+    if let Some(node) = documents.iter().rev().find_map(|document| document.find("name")) {
+        let expanded = variables::expand(node.text()?, &|name| variables.get(name));
+        return expanded.map_err(|why| node.diagnostic(why));
+    }
+
+    Ok(dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase())
+}
+
+/// Spells a project's name as a namespace: `My_App` is `my-app`.
+fn as_namespace(name: &str) -> String {
+    let name = name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    name.trim_matches('-').into()
 }
 
 /// Returns the selected profiles, or more than [`ENTRIES_MAX`] of them.
@@ -122,7 +137,7 @@ fn parse(inputs: &Inputs<'_>, path: &Path, text: &str, dir: &Path) -> Result<Vec
 
 /// Adds the variables of env files to `outer`, which takes precedence. If `files` is empty, reads
 /// `.env` in `dir`.
-fn with_files<'a>(
+fn with_env_files<'a>(
     inputs: &Inputs<'_>,
     outer: &Scope<'a>,
     files: &[PathBuf],
@@ -184,7 +199,8 @@ impl<'a> Reader<'a> {
 
         variables::interpolate(&mut content, self.variables, self.report);
         for (name, service) in written.entries_at("services")? {
-            *content.slot("services").slot(name) = self.service(written, service, 0)?;
+            let extends_depth = 0;
+            *content.slot("services").slot(name) = self.service(written, service, extends_depth)?;
         }
 
         // The included projects come first, so that the document's own content overrides them.
@@ -225,9 +241,10 @@ impl<'a> Reader<'a> {
         }
 
         self.inherit_variables(&mut service);
-        let Some(extends) = service.remove("extends").filter(|_| self.report.is_ok()) else {
+        let Some(extends) = service.remove("extends") else { return Ok(service) };
+        if !self.report.is_ok() {
             return Ok(service);
-        };
+        }
         if depth == NESTING_DEPTH_MAX {
             return Err(extends.diagnostic("services extend each other in a cycle"));
         }
@@ -292,7 +309,7 @@ impl<'a> Reader<'a> {
             None => dir_of(self.inputs, first),
         };
         let env_files = entry.find("env_file").map_or(Ok(Vec::new()), paths)?;
-        let variables = with_files(self.inputs, self.variables, &env_files, &dir)?;
+        let variables = with_env_files(self.inputs, self.variables, &env_files, &dir)?;
         let mut documents = Vec::new();
         for path in &files {
             let text = self.inputs.text(path, &entry.location)?;

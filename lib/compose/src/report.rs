@@ -16,7 +16,7 @@ pub(crate) struct Diagnostics {
 
 impl Diagnostics {
     /// Returns the value of `result`, or records its error and returns `None`.
-    pub(crate) fn keep<T>(&mut self, result: Result<T>) -> Option<T> {
+    pub(crate) fn ok_or_record<T>(&mut self, result: Result<T>) -> Option<T> {
         result.map_err(|problem| add(&mut self.errors, problem)).ok()
     }
 

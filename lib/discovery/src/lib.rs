@@ -192,9 +192,16 @@ impl LeaderDiscovery {
                 attached = request_session(&scheduler, relayed, &hello, attempt_timeout).await;
             }
 
-            match attached.as_ref().err().and_then(DiscoveryError::redirect) {
+            let error = match attached {
+                Ok(session) => {
+                    self.on_leader_found(&scheduler);
+                    return Ok(session);
+                }
+                Err(error) => error,
+            };
+            match error.redirect() {
                 Some(leader) if redirects < REDIRECTS_MAX => scheduler = leader.into(),
-                Some(_) | None => return attached.inspect(|_| self.on_leader_found(&scheduler)),
+                Some(_) | None => return Err(error),
             }
             follower = Some(channel);
             redirects += 1;

@@ -66,15 +66,7 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     if netlink.find(WIREGUARD_LINK).await?.is_none() {
         netlink.create(WIREGUARD_LINK, LinkWireguard::new(WIREGUARD_LINK).build()).await?;
     }
-
-    if wg(&["show", WIREGUARD_LINK, "private-key"], "")?.trim() == "(none)" {
-        let key = wg(&["genkey"], "")?;
-        let listen_port = WIREGUARD_PORT.to_string();
-        wg(
-            &["set", WIREGUARD_LINK, "listen-port", &listen_port, "private-key", "/dev/stdin"],
-            &key,
-        )?;
-    }
+    ensure_private_key()?;
 
     let mtu = underlay_mtu(&netlink, underlay).await? - WIREGUARD_OVERHEAD_BYTES;
     let link = netlink.get(WIREGUARD_LINK).await?;
@@ -87,7 +79,22 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     netlink.change("set the MTU of", WIREGUARD_LINK, by_index(index).mtu(mtu).up().build()).await?;
     ensure_wireguard_route(&netlink, port).await?;
 
-    Ok(wg(&["show", WIREGUARD_LINK, "public-key"], "")?.trim().to_owned())
+    Ok(wg(&["show", WIREGUARD_LINK, "public-key"])?.trim().to_owned())
+}
+
+/// Gives the WireGuard link a new private key and its listening port, unless it has a key.
+fn ensure_private_key() -> Result<(), EncryptionError> {
+    if wg(&["show", WIREGUARD_LINK, "private-key"])?.trim() != "(none)" {
+        return Ok(());
+    }
+
+    let key = wg(&["genkey"])?;
+    let port = WIREGUARD_PORT.to_string();
+    wg_with_input(
+        &["set", WIREGUARD_LINK, "listen-port", &port, "private-key", "/dev/stdin"],
+        &key,
+    )?;
+    Ok(())
 }
 
 impl NodeNetwork {
@@ -102,7 +109,7 @@ impl NodeNetwork {
         nodes: &BTreeMap<Ipv4Addr, String>,
     ) -> Result<(), EncryptionError> {
         self.namespace().run(|| {
-            let known = wg(&["show", WIREGUARD_LINK, "allowed-ips"], "")?;
+            let known = wg(&["show", WIREGUARD_LINK, "allowed-ips"])?;
             let changes = peer_changes(&known, nodes);
             if changes.is_empty() {
                 return Ok(());
@@ -110,7 +117,7 @@ impl NodeNetwork {
 
             let arguments =
                 ["set", WIREGUARD_LINK].into_iter().chain(changes.iter().map(String::as_str));
-            wg(&arguments.collect::<Vec<_>>(), "").map(drop)
+            wg(&arguments.collect::<Vec<_>>()).map(drop)
         })?
     }
 }
@@ -135,7 +142,12 @@ fn peer_changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> 
 }
 
 /// Runs `wg` and returns its stdout.
-fn wg(arguments: &[&str], input: &str) -> Result<String, EncryptionError> {
+fn wg(arguments: &[&str]) -> Result<String, EncryptionError> {
+    wg_with_input(arguments, "")
+}
+
+/// Runs `wg` with `input` on its stdin, and returns its stdout.
+fn wg_with_input(arguments: &[&str], input: &str) -> Result<String, EncryptionError> {
     let output = tool::run(WG, arguments, input).map_err(EncryptionError::Run)?;
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())

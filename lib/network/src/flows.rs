@@ -117,14 +117,14 @@ impl NodeNetwork {
                 }
 
                 // Of the connections with NAT, keep those between this task and an outside host.
-                let flow = entry.flow(this_node, |address| overlay.contains(address));
-                let Some(flow) = flow
-                    .filter(|flow| *flow.task.ip() == task && !overlay.contains(flow.outside.ip()))
-                else {
+                let is_task = |address: &Ipv4Addr| overlay.contains(address);
+                let Some(flow) = entry.nat_flow(this_node, is_task) else { continue };
+                if *flow.task.ip() != task || is_task(flow.outside.ip()) {
                     continue;
-                };
+                }
 
-                if entry.is_opening() && entry.original.from == flow.outside {
+                let is_inbound = from == flow.outside;
+                if is_inbound && entry.is_opening() {
                     table.delete(entry.original, flow.transport)?;
                 } else {
                     flows.push(flow);
@@ -299,7 +299,8 @@ impl Conntrack {
 
         match flow.transport {
             Transport::Tcp => {
-                // The attribute is a pair of flags and the mask of those to set.
+                // Turn off window tracking in both directions. The attribute has two bytes: the
+                // flags, and the mask of those to set.
                 let liberal =
                     |side| ProtoInfoTCP::Other(DefaultNla::new(side, vec![LIBERAL, LIBERAL]));
                 let info = vec![
@@ -348,19 +349,16 @@ fn state(info: &[ProtoInfo]) -> Option<u8> {
 impl AddressPair {
     /// Parses a conntrack tuple. The transport is `None` unless it is TCP or UDP.
     fn read(tuples: &[Tuple]) -> (AddressPair, Option<Transport>) {
-        // Index 0 is the source, and index 1 the destination.
-        let mut addresses = [Ipv4Addr::UNSPECIFIED; 2];
-        let mut ports = [0; 2];
+        let mut from = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
+        let mut to = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
         let mut transport = None;
         for tuple in tuples {
             match tuple {
                 Tuple::Ip(fields) => {
                     for field in fields {
                         match field {
-                            IPTuple::SourceAddress(IpAddr::V4(address)) => addresses[0] = *address,
-                            IPTuple::DestinationAddress(IpAddr::V4(address)) => {
-                                addresses[1] = *address
-                            }
+                            IPTuple::SourceAddress(IpAddr::V4(address)) => from.set_ip(*address),
+                            IPTuple::DestinationAddress(IpAddr::V4(address)) => to.set_ip(*address),
                             _ => {}
                         }
                     }
@@ -368,8 +366,8 @@ impl AddressPair {
                 Tuple::Proto(fields) => {
                     for field in fields {
                         match field {
-                            ProtoTuple::SourcePort(port) => ports[0] = *port,
-                            ProtoTuple::DestinationPort(port) => ports[1] = *port,
+                            ProtoTuple::SourcePort(port) => from.set_port(*port),
+                            ProtoTuple::DestinationPort(port) => to.set_port(*port),
                             ProtoTuple::Protocol(Protocol::Tcp) => transport = Some(Transport::Tcp),
                             ProtoTuple::Protocol(Protocol::Udp) => transport = Some(Transport::Udp),
                             _ => {}
@@ -380,7 +378,6 @@ impl AddressPair {
             }
         }
 
-        let [from, to] = [0, 1].map(|end: usize| SocketAddrV4::new(addresses[end], ports[end]));
         (AddressPair { from, to }, transport)
     }
 
@@ -458,29 +455,34 @@ impl ConntrackEntry {
 
     /// Converts a conntrack entry to the connection as its task sees it, if it is open and a node
     /// performs NAT for it. `this_node` is this node's overlay address.
-    fn flow(&self, this_node: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
+    fn nat_flow(&self, this_node: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
         let transport = self.transport?;
         let has_remote_gateway = self.mark & GATEWAY_MARK_MASK == GATEWAY_MARK;
-        if self.is_closed() || !has_remote_gateway && !self.is_translated {
+        let has_nat = has_remote_gateway || self.is_translated;
+        if self.is_closed() || !has_nat {
             return None;
         }
 
         // NAT may have rewritten either end, so use the tuple in which the task is the sender.
-        let (task, outside) = if is_task(self.original.from.ip()) {
-            (self.original.from, self.original.to)
-        } else {
-            (self.reply.from, self.reply.to)
-        };
+        let from_task = if is_task(self.original.from.ip()) { self.original } else { self.reply };
+        if !is_task(from_task.from.ip()) {
+            return None;
+        }
 
+        // The gateway is the node that performs the NAT.
         let gateway = if has_remote_gateway {
             // The mark has the gateway's three low bytes. The top byte is the same on all nodes.
-            Ipv4Addr::from(
-                u32::from(this_node) & GATEWAY_MARK_MASK | self.mark & !GATEWAY_MARK_MASK,
-            )
+            let top_byte = u32::from(this_node) & GATEWAY_MARK_MASK;
+            Ipv4Addr::from(top_byte | (self.mark & !GATEWAY_MARK_MASK))
         } else {
             this_node
         };
-        is_task(task.ip()).then_some(Flow { task, outside, transport, gateway: Some(gateway) })
+        Some(Flow {
+            task: from_task.from,
+            outside: from_task.to,
+            transport,
+            gateway: Some(gateway),
+        })
     }
 }
 

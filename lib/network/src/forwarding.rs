@@ -77,26 +77,23 @@ impl NodeNetwork {
     /// once the tunnel's entry is in place, even if the other two are not.
     pub async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
         let mut endpoints = self.remote_endpoints.lock().await;
-        // Add the tunnel's entry first, so that no frame enters the tunnel without a destination.
-        let entry = self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Own);
-        let pointed = entry.destination(node.into()).replace().execute().await;
-        pointed.map_err(LinkError::of("add a forwarding entry on", TUNNEL))?;
+        let mac = Mac::of(address);
+
+        // MAC to node. This comes first, so that no frame enters the tunnel without a destination.
+        let tunnel_entry = self.entry(self.links.tunnel, mac).flags(NeighbourFlags::Own);
+        let added = tunnel_entry.destination(node.into()).replace().execute().await;
+        added.map_err(LinkError::of("add a forwarding entry on", TUNNEL))?;
         endpoints.insert(address, node);
 
+        // IP address to MAC.
         let neighbours = self.netlink.handle().neighbours();
-        let neighbour = neighbours
-            .add(self.links.bridge, address.into())
-            .link_layer_address(&Mac::of(address).0);
+        let neighbour = neighbours.add(self.links.bridge, address.into());
+        let added = neighbour.link_layer_address(&mac.0).replace().execute().await;
+        added.map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
 
-        neighbour
-            .replace()
-            .execute()
-            .await
-            .map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
-
-        // Keep an existing bridge entry: it belongs to a local instance or to its packet buffer.
-        let bridge_entry =
-            self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Controller);
+        // MAC to the tunnel's bridge port. Keep an existing entry: it belongs to a local instance
+        // or to its packet buffer.
+        let bridge_entry = self.entry(self.links.tunnel, mac).flags(NeighbourFlags::Controller);
         let added = ignore_errno(libc::EEXIST, bridge_entry.execute().await);
         added.map_err(LinkError::of("add a bridge forwarding entry for", TUNNEL))
     }

@@ -272,11 +272,8 @@ impl Netlink {
         // Look for an existing rule first: the kernel wouldn't refuse a duplicate, but add it with
         // the next free priority.
         let rules = self.dump(|handle| handle.rule().get(rtnetlink::IpVersion::V4).execute()).await;
-        if rules
-            .map_err(LinkError::of("list", "routing rules"))?
-            .iter()
-            .any(|rule| rule.attributes.contains(&RuleAttribute::Table(table)))
-        {
+        let rules = rules.map_err(LinkError::of("list", "routing rules"))?;
+        if rules.iter().any(|rule| rule.attributes.contains(&RuleAttribute::Table(table))) {
             return Ok(());
         }
 

@@ -154,21 +154,19 @@ impl NodeNetwork {
 
         let sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
         let sender = sender.map_err(NodeNetworkError::Sender)?;
-        let (relays, remote_endpoints, veth_changes) = Default::default();
-        let mtu = AtomicU32::new(largest_mtu);
 
         let network = Self {
             netlink,
             namespace,
             spec,
             largest_mtu,
-            mtu,
+            mtu: AtomicU32::new(largest_mtu),
             links,
             was_router: AtomicBool::default(),
             sender,
-            relays,
-            remote_endpoints,
-            veth_changes,
+            relays: Mutex::default(),
+            remote_endpoints: Mutex::default(),
+            veth_changes: watch::Sender::default(),
         };
         network.adopt_forwarding().await?;
 
@@ -302,16 +300,18 @@ async fn ensure_links(
 ) -> Result<NodeLinks, LinkError> {
     let void = BridgeSpec { name: VOID_BRIDGE, mac: None, addresses: Vec::new(), mtu, up: false };
     let void = bridge::ensure_bridge(netlink, &void).await?;
+
     let mac = Some(Mac::of(spec.overlay.addr()));
     let addresses = vec![spec.overlay, Ipv4Net::new_assert(spec.resolver, 32)];
     let main = BridgeSpec { name: BRIDGE, mac, addresses, mtu, up: true };
     let main = bridge::ensure_bridge(netlink, &main).await?;
-    let bridges = [main.index, void.index];
-    let (buffer_port, buffer_peer) =
-        ensure_capture_port(netlink, [BUFFER_PORT, BUFFER_PEER], bridges, PortRole::Buffer).await?;
 
-    let (_, miss_peer) =
-        ensure_capture_port(netlink, [MISS_PORT, MISS_PEER], bridges, PortRole::Miss).await?;
+    let (buffer_port, buffer_peer) =
+        ensure_capture_port(netlink, BUFFER_PORT, BUFFER_PEER, PortRole::Buffer, &main, &void)
+            .await?;
+    let (_miss_port, miss_peer) =
+        ensure_capture_port(netlink, MISS_PORT, MISS_PEER, PortRole::Miss, &main, &void).await?;
+
     let tunnel = TunnelSpec { vni: spec.vni, port: spec.port, local: spec.underlay, mtu };
     let tunnel = vxlan::ensure_tunnel(netlink, &tunnel, main.index).await?;
 
@@ -327,21 +327,23 @@ async fn ensure_links(
 
 /// Ensures a bridge port whose frames Dray captures with packet sockets. The port is one end of a
 /// veth pair. Its peer is up, for capturing, but attached to `dray-void`, so that the node's
-/// network stack doesn't respond to the frames.
+/// network stack doesn't respond to the frames. Returns the port and its peer.
 async fn ensure_capture_port(
     netlink: &Netlink,
-    [port, peer]: [&str; 2],
-    [bridge, void]: [u32; 2],
+    port_name: &str,
+    peer_name: &str,
     role: PortRole,
+    main: &Link,
+    void: &Link,
 ) -> Result<(Link, Link), LinkError> {
-    if netlink.find(port).await?.is_none() {
-        netlink.create(port, LinkVeth::new(port, peer).build()).await?;
+    if netlink.find(port_name).await?.is_none() {
+        netlink.create(port_name, LinkVeth::new(port_name, peer_name).build()).await?;
     }
 
-    let port = netlink.get(port).await?;
-    let peer = netlink.get(peer).await?;
-    bridge::attach(netlink, &peer, void).await?;
-    bridge::attach(netlink, &port, bridge).await?;
+    let port = netlink.get(port_name).await?;
+    let peer = netlink.get(peer_name).await?;
+    bridge::attach(netlink, &peer, void.index).await?;
+    bridge::attach(netlink, &port, main.index).await?;
     bridge::set_port(netlink, &port, role).await?;
     for link in [&port, &peer].into_iter().filter(|link| !link.up) {
         netlink.bring_up(&link.name).await?;

@@ -165,7 +165,7 @@ impl NodeNetwork {
 
         let relayed = match self.register_relay(address, node, &migrated_back).await {
             Ok(()) => tokio::select! {
-                // Cancel-safe: the relay holds no frame while it waits.
+                // The relay ends only on an error. Cancel-safe: it holds no frame while it waits.
                 Err(error) = buffer.relay(tunnel, &mut released) => Err(error),
                 () = tokio::time::sleep(duration) => Ok(()),
                 () = migrated_back.cancelled() => Ok(()),

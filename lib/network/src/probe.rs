@@ -43,16 +43,11 @@ impl NodeNetwork {
         // A short read timeout lets the loop below notice its deadline.
         socket.set_read_timeout(Some(PING_TIMEOUT / 10))?;
 
-        let mut request = vec![0; self.mtu() as usize - IP_HEADER_BYTES];
-        request[0] = ICMP_ECHO_REQUEST;
-        // Bytes 4 to 7 are the identifier and the sequence number. They are random, because the
-        // firewall admits ICMP errors that quote them, which a task could otherwise forge.
-        request[4..8].copy_from_slice(&RandomState::new().hash_one(peer).to_ne_bytes()[..4]);
-        set_checksum(&mut request, 2);
-        socket.send(&request)?;
+        socket.send(&echo_request(peer, self.mtu() as usize - IP_HEADER_BYTES))?;
 
         // The socket also receives the peer's own requests, and errors that a task may have forged.
         let sent = Instant::now();
+        // Only the ICMP type matters, which is the first byte after the IP header.
         let mut packet = [0; IP_HEADER_BYTES + 1];
         while sent.elapsed() < PING_TIMEOUT {
             if socket.recv(&mut packet).is_ok() && packet[IP_HEADER_BYTES] == ICMP_ECHO_REPLY {
@@ -79,6 +74,7 @@ impl NodeNetwork {
                     return Ok(false);
                 }
 
+                // Dray's last chains record a probe in the set `probed` if no firewall drops it.
                 self.sender.send(self.links.buffer_peer, &self.probe_frame(destination))?;
                 let has_arrived =
                     || list_addresses("probed").map(|probed| probed.contains(&destination));
@@ -150,6 +146,19 @@ impl NodeNetwork {
 fn icmp_socket() -> io::Result<UdpSocket> {
     let flags = SocketFlags::CLOEXEC;
     Ok(socket_with(AddressFamily::INET, SocketType::RAW, flags, Some(ipproto::ICMP))?.into())
+}
+
+/// Builds an ICMP echo request of `size_bytes` for `peer`.
+fn echo_request(peer: Ipv4Addr, size_bytes: usize) -> Vec<u8> {
+    const CHECKSUM_OFFSET: usize = 2;
+
+    let mut request = vec![0; size_bytes];
+    request[0] = ICMP_ECHO_REQUEST;
+    // Bytes 4 to 7 are the identifier and the sequence number. They are random, because the
+    // firewall admits ICMP errors that quote them, which a task could otherwise forge.
+    request[4..8].copy_from_slice(&RandomState::new().hash_one(peer).to_ne_bytes()[..4]);
+    set_checksum(&mut request, CHECKSUM_OFFSET);
+    request
 }
 
 /// Tells the user how to let the tasks' packets through ufw, firewalld or Docker's rules, whichever

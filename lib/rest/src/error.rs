@@ -20,7 +20,7 @@ pub(crate) struct Error {
 impl Error {
     /// An error of a handler, which names fields as protobuf does.
     pub(crate) fn of_call(route: &Route, status: &Status) -> Error {
-        Error::new(translate(status.code()).0, status, |field| route.json_path(field))
+        Error::new(http_status(status.code()), status, |field| route.json_path(field))
     }
 
     /// An error that only HTTP has a code for.
@@ -81,7 +81,7 @@ impl Error {
             }));
         }
 
-        let code_name = translate(status.code()).1;
+        let (_, code_name) = translate(status.code());
         let error = json!({
             "code": http.as_u16(),
             "status": code_name,
@@ -97,7 +97,7 @@ impl Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Error {
-        Error::new(translate(status.code()).0, &status, str::to_owned)
+        Error::new(http_status(status.code()), &status, str::to_owned)
     }
 }
 
@@ -112,6 +112,11 @@ impl IntoResponse for Error {
         let content_type = [(header::CONTENT_TYPE, crate::JSON)];
         (self.http, content_type, AppendHeaders(self.header), self.json + "\n").into_response()
     }
+}
+
+fn http_status(code: Code) -> StatusCode {
+    let (http, _name) = translate(code);
+    http
 }
 
 /// Returns the HTTP status and the name of a gRPC code, as in `google/rpc/code.proto`.

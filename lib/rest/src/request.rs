@@ -56,17 +56,20 @@ pub(crate) async fn read(
 ) -> Result<(Frame, Requests), Error> {
     let query = head.uri.query().unwrap_or_default();
     let content_type = content_type(&head.headers)?;
+    // The first message, if the path and the query string have all of its fields.
+    let first_without_body = || Ok::<_, Error>(frame(&route.request(&path, query, "")?)?);
+
     // A call that streams both ways, such as exec, normally takes the body as its input. A JSON
     // body instead has the request's fields, and the command then gets no input.
     let body_has_fields = route.call.is_server_streaming() && content_type == JSON;
     if matches!(route.input, Input::Upload(_)) && !body_has_fields {
         let rest = chunks(body, head.version).map_ok(|bytes| route.chunk(bytes));
-        return Ok((frame(&route.request(&path, query, "")?)?, rest.boxed()));
+        return Ok((first_without_body()?, rest.boxed()));
     }
 
     let text = read_text(body, head.version, &content_type).await?;
     if text.is_empty() {
-        return Ok((frame(&route.request(&path, query, "")?)?, stream::empty().boxed()));
+        return Ok((first_without_body()?, stream::empty().boxed()));
     }
 
     // Parsing and encoding megabytes would stall the other tasks of this thread.
@@ -75,7 +78,8 @@ pub(crate) async fn read(
         check_json(route, &content_type, &text)?;
         Ok::<_, Error>(frame(&route.request(&path, &query, &text)?)?)
     });
-    Ok((transcoding.await.map_err(Error::internal)??, stream::empty().boxed()))
+    let first = transcoding.await.map_err(Error::internal)??;
+    Ok((first, stream::empty().boxed()))
 }
 
 /// Returns the body's media type without parameters, after refusing a body that would have to be

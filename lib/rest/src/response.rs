@@ -47,24 +47,18 @@ impl Form {
         let first = responses.try_next().await?;
         let messages = stream::iter(first.map(Ok)).chain(responses.fuse()).boxed();
         let (content_type, body) = match self {
-            Form::Json => (
-                JSON,
-                messages
-                    .and_then(|message| future::ready(line(message)))
-                    .try_collect::<String>()
-                    .await?
-                    .into(),
-            ),
+            Form::Json => {
+                let lines = messages.and_then(|message| future::ready(line(message)));
+                (JSON, Body::from(lines.try_collect::<String>().await?))
+            }
             Form::Lines => (LINES, lines(messages)),
             Form::Download => (if route.has_text() { TEXT } else { BYTES }, download(messages)),
         };
 
         // Containers write the content, so a browser must not take it for a page of this origin.
-        Ok((
-            [(header::CONTENT_TYPE, content_type), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")],
-            body,
-        )
-            .into_response())
+        let headers =
+            [(header::CONTENT_TYPE, content_type), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+        Ok((headers, body).into_response())
     }
 }
 

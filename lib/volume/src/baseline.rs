@@ -62,7 +62,7 @@ pub(crate) fn write_checksums(
     let send_failed = || failed("send the checksums of", path);
     let (image, size_bytes) = open(path)?;
     // A loop device may have written past the cache.
-    drop_page_cache(&image, path, None)?;
+    drop_page_cache(&image, path)?;
 
     let key = ChecksumKey::default();
     write_words(out, [link.0, key.seed()]).map_err(send_failed())?;
@@ -72,8 +72,8 @@ pub(crate) fn write_checksums(
     while let Some(record) = reader.next(&all_blocks)? {
         if let StreamRecord::Data { offset, data } = record {
             let sums = data.chunks(to_usize(BLOCK_BYTES)).map(|block| key.checksum(block));
-            write_words(out, [offset, offset + data.len() as u64].into_iter().chain(sums))
-                .map_err(send_failed())?;
+            let end = offset + data.len() as u64;
+            write_words(out, [offset, end].into_iter().chain(sums)).map_err(send_failed())?;
         }
     }
 
@@ -93,7 +93,7 @@ impl<'a> BaselineReader<'a> {
         path: &'a Path,
     ) -> Result<(LinkId, Self), VolumeIoError> {
         let mut reader = Self { stream, path, run: 0..0 };
-        Ok((LinkId(reader.word()?), reader))
+        Ok((LinkId(reader.read_word()?), reader))
     }
 
     pub(crate) fn diverged(mut self, size_bytes: u64) -> Result<BlockSet, VolumeIoError> {
@@ -112,13 +112,14 @@ impl<'a> BaselineReader<'a> {
         size_bytes: u64,
         mut on_read: impl FnMut(StreamRecord<'_>),
     ) -> Result<BlockSet, VolumeIoError> {
-        let key = ChecksumKey::from_seed(self.word()?);
-        drop_page_cache(image, self.path, None)?;
+        let key = ChecksumKey::from_seed(self.read_word()?);
+        drop_page_cache(image, self.path)?;
 
         let all_blocks = BlockSet::full(size_bytes);
         // Every block counts as different until it is shown to be the same.
         let mut differing = BlockSet::full(size_bytes);
         let mut reader = ImageReader::new(image, self.path, size_bytes);
+        // Both sides advance by offset. `theirs` is the replica's next block with data.
         let mut theirs = self.next_checksum()?;
         while theirs.is_some()
             && let Some(ours) = reader.next(&all_blocks)?
@@ -155,12 +156,12 @@ impl<'a> BaselineReader<'a> {
 
         let offset = self.run.start;
         self.run.start += BLOCK_BYTES;
-        Ok(Some(BlockChecksum { offset, sum: self.word()? }))
+        Ok(Some(BlockChecksum { offset, sum: self.read_word()? }))
     }
 
     /// Returns `false` at the end.
     fn next_run(&mut self) -> Result<bool, VolumeIoError> {
-        let [start, end] = [self.word()?, self.word()?];
+        let [start, end] = [self.read_word()?, self.read_word()?];
         if [start, end] == END {
             return Ok(false);
         }
@@ -172,7 +173,7 @@ impl<'a> BaselineReader<'a> {
         Ok(true)
     }
 
-    fn word(&mut self) -> Result<u64, VolumeIoError> {
+    fn read_word(&mut self) -> Result<u64, VolumeIoError> {
         let mut bytes = [0; 8];
         self.stream.read_exact(&mut bytes).map_err(|cause| self.error(cause))?;
         Ok(u64::from_le_bytes(bytes))

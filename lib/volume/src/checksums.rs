@@ -91,18 +91,24 @@ impl SentChecksums {
             let chunk_start = chunk * self.chunk_bytes;
             let chunk_end = (chunk + 1) * self.chunk_bytes;
             let end = range.end.min(chunk_end);
-            // The chunk's checksum up to `at` is zero at its start, carries over if the previous
-            // record ended here, and is otherwise unknown. A hole leaves it unchanged.
-            let continued =
-                self.partial.filter(|(last_end, _)| *last_end == at).map(|(_, sum)| sum);
-            let sum_before = if at == chunk_start { Some(0) } else { continued };
 
-            let piece =
-                data.map(|data| &data[to_usize(at - range.start)..to_usize(end - range.start)]);
-            let sum =
-                sum_before.map(|sum| piece.map_or(sum, |piece| self.key.chain(sum, at, piece)));
-            self.sums[to_usize(chunk)] =
-                if end == chunk_end { sum.unwrap_or(UNKNOWN) } else { UNKNOWN };
+            // The chunk's running checksum, first up to `at` and then up to `end`.
+            let mut sum = match self.partial {
+                _ if at == chunk_start => Some(0),
+                Some((previous_end, sum)) if previous_end == at => Some(sum),
+                // A part of the chunk before `at` wasn't sent.
+                _ => None,
+            };
+            // A hole leaves the checksum unchanged.
+            if let Some(data) = data {
+                let piece = &data[to_usize(at - range.start)..to_usize(end - range.start)];
+                sum = sum.map(|sum| self.key.chain(sum, at, piece));
+            }
+
+            self.sums[to_usize(chunk)] = match sum {
+                Some(sum) if end == chunk_end => sum,
+                _ => UNKNOWN,
+            };
             self.partial = sum.map(|sum| (end, sum));
 
             at = end;
@@ -130,7 +136,7 @@ fn checksum_chunks(
     part_bytes: u64,
     key: &ChecksumKey,
 ) -> Result<Vec<u64>, VolumeIoError> {
-    drop_page_cache(image, path, None)?;
+    drop_page_cache(image, path)?;
     let mut sums = vec![0; to_usize(size_bytes.div_ceil(part_bytes))];
     let blocks = BlockSet::full(size_bytes);
     let mut reader = ImageReader::new(image, path, size_bytes);

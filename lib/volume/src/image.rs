@@ -141,19 +141,26 @@ pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
 /// Fails if the image can't be read or is too short for a superblock. The contents aren't
 /// validated.
 pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
-    // The superblock is the second KiB of the image. The offsets in it are those of
-    // `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`, `s_free_inodes_count` and
-    // `s_overhead_clusters` (Linux: Documentation/filesystems/ext4/super.rst).
+    // Offsets in the superblock (Linux: Documentation/filesystems/ext4/super.rst).
+    const INODES_COUNT: usize = 0x0;
+    const BLOCKS_COUNT_LO: usize = 0x4;
+    const FREE_BLOCKS_COUNT_LO: usize = 0xc;
+    const FREE_INODES_COUNT: usize = 0x10;
+    const BLOCKS_COUNT_HI: usize = 0x150;
+    const FREE_BLOCKS_COUNT_HI: usize = 0x158;
+    const OVERHEAD_CLUSTERS: usize = 0x248;
+
+    // The superblock is the second KiB of the image.
     let mut superblock = [0; 1024];
     let file = File::open(image).map_err(failed("open", image))?;
     file.read_exact_at(&mut superblock, 1024).map_err(failed("read", image))?;
 
     let (words, _) = superblock.as_chunks::<4>();
     let word = |offset: usize| u64::from(u32::from_le_bytes(words[offset / 4]));
-    // A block count has 64 bits, whose halves are stored apart.
-    let blocks = |low, high| word(low) | (word(high) << 32);
-    let size_bytes = blocks(0x4, 0x150).saturating_sub(word(0x248)).saturating_mul(BLOCK_BYTES);
-    let free_bytes = blocks(0xc, 0x158).saturating_mul(BLOCK_BYTES);
+    let blocks = word(BLOCKS_COUNT_LO) | (word(BLOCKS_COUNT_HI) << 32);
+    let free_blocks = word(FREE_BLOCKS_COUNT_LO) | (word(FREE_BLOCKS_COUNT_HI) << 32);
+    let size_bytes = blocks.saturating_sub(word(OVERHEAD_CLUSTERS)).saturating_mul(BLOCK_BYTES);
+    let free_bytes = free_blocks.saturating_mul(BLOCK_BYTES);
 
     Ok(FilesystemUsage {
         size_bytes,
@@ -161,8 +168,8 @@ pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
         free_bytes,
         // stat(2) counts in units of 512 bytes.
         disk_bytes: file.metadata().map_err(failed("stat", image))?.blocks() * 512,
-        used_inodes: word(0x0).saturating_sub(word(0x10)),
-        free_inodes: word(0x10),
+        used_inodes: word(INODES_COUNT).saturating_sub(word(FREE_INODES_COUNT)),
+        free_inodes: word(FREE_INODES_COUNT),
     })
 }
 

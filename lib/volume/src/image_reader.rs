@@ -66,7 +66,7 @@ impl<'a> ImageReader<'a> {
     ) -> Result<Option<StreamRecord<'_>>, VolumeIoError> {
         // Evict what has been read so far, but keep the readahead beyond it.
         if self.cached > CACHED_BYTES_MAX {
-            drop_page_cache(self.image, self.path, NonZeroU64::new(self.offset))?;
+            drop_page_cache_until(self.image, self.path, NonZeroU64::new(self.offset))?;
             self.cached = 0;
         }
 
@@ -113,9 +113,14 @@ pub(crate) fn open(path: &Path) -> Result<(File, u64), VolumeIoError> {
     Ok((file, size_bytes))
 }
 
-/// Drops a disk image's pages from the page cache, up to the offset `end` or entirely. Dirty pages
-/// stay, and the kernel starts writing them back.
-pub(crate) fn drop_page_cache(
+/// Drops a disk image's pages from the page cache. Dirty pages stay, and the kernel starts writing
+/// them back.
+pub(crate) fn drop_page_cache(image: &File, path: &Path) -> Result<(), VolumeIoError> {
+    drop_page_cache_until(image, path, None)
+}
+
+/// Like [`drop_page_cache`], but only up to the offset `end`, if there is one.
+fn drop_page_cache_until(
     image: &File,
     path: &Path,
     end: Option<NonZeroU64>,

@@ -109,7 +109,7 @@ impl ImageWriter {
     /// cache.
     pub(crate) fn write_back(&mut self) -> Result<(), VolumeIoError> {
         self.cached = 0;
-        drop_page_cache(&self.image, &self.path, None)
+        drop_page_cache(&self.image, &self.path)
     }
 }
 

@@ -102,7 +102,9 @@ pub fn read_into_cache(
 
                 // Sending to /dev/null fills the cache. Unlike readahead(2), it waits for the disk,
                 // so the task's own reads find a short queue.
-                if !matches!(sendfile(&sink, &file, Some(&mut offset), bytes), Ok(1..)) {
+                let sent = sendfile(&sink, &file, Some(&mut offset), bytes);
+                // At the end of the file or on an error, skip the rest of this range.
+                if matches!(sent, Ok(0) | Err(_)) {
                     break;
                 }
             }
@@ -149,14 +151,14 @@ fn cached_ranges(
     let mut ranges: Vec<Range<u64>> = Vec::new();
     let mut end = 0;
     for window_start in (0..pages).step_by(WINDOW_PAGES).take_while(|_| should_continue()) {
-        for part in sys::resident_pages(file, window_start..pages.min(window_start + WINDOW_PAGES))?
-            .chunks(PART_PAGES)
-        {
+        let window = window_start..pages.min(window_start + WINDOW_PAGES);
+        for part in sys::resident_pages(file, window)?.chunks(PART_PAGES) {
             let start = end;
             end += part.len() as u64 * BLOCK_BYTES;
-            // Skip a part if less than a quarter of it is cached. A page's lowest bit says whether
-            // it is.
-            if 4 * part.iter().filter(|page| **page & 1 != 0).count() < part.len() {
+
+            // A page is cached if its lowest bit is set. A part needs a quarter of its pages.
+            let cached_pages = part.iter().filter(|page| **page & 1 != 0).count();
+            if 4 * cached_pages < part.len() {
                 continue;
             }
 

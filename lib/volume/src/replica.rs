@@ -146,7 +146,7 @@ impl LocalReplica {
     /// then accepts no rounds until a later call succeeds.
     pub fn start_resync(
         &mut self,
-        link: Option<LinkId>,
+        sender_link: Option<LinkId>,
         out: &mut impl Write,
     ) -> Result<(), VolumeReplicaError> {
         self.reset()?;
@@ -154,7 +154,7 @@ impl LocalReplica {
         // Two copies share a link if their writes have been tracked since they were last compared.
         // The blocks written here then suffice. Otherwise, a full comparison starts a new link.
         let replica_link = self.link.lock().id;
-        let link = if let Some(link) = link
+        let session_link = if let Some(link) = sender_link
             && replica_link == Some(link)
         {
             let diverged = self.link.lock().diverged.clone();
@@ -168,7 +168,7 @@ impl LocalReplica {
             link
         };
 
-        self.session = Some(Session { link, next_round: 0, receiver: None });
+        self.session = Some(Session { link: session_link, next_round: 0, receiver: None });
         Ok(())
     }
 
@@ -185,7 +185,7 @@ impl LocalReplica {
     /// Fails if the stream is corrupt or invalid, or the disk is full. The replica keeps its last
     /// snapshot.
     pub fn receive(&mut self, round: impl Read) -> Result<ReceivedRound, VolumeReplicaError> {
-        self.change(|replica, session| {
+        self.write_in_session(|replica, session| {
             let receiver = match &mut session.receiver {
                 Some(receiver) => receiver,
                 None => session.receiver.insert(replica.start_snapshot(session.next_round)?),
@@ -257,13 +257,15 @@ impl LocalReplica {
 
     /// Syncs and commits the group's snapshots. On an error, the caller must reset the replicas.
     fn try_commit(group: &mut [LocalReplica]) -> Result<(), VolumeReplicaError> {
-        let holes = group.iter_mut().map(Self::sync).collect::<Result<Vec<_>, _>>()?;
+        let pending_holes =
+            group.iter_mut().map(Self::sync_snapshot).collect::<Result<Vec<_>, _>>()?;
 
         // A frozen task may be waiting, so avoid the syncs of a two-phase commit where possible. A
         // single replica with no holes to punch commits atomically, and replicas without an earlier
         // snapshot can't be left with a mix of old and new.
-        let is_one_step = matches!(&holes[..], [holes] if holes.is_empty());
-        if is_one_step || group.iter().all(|replica| !replica.has_snapshot) {
+        let is_atomic = group.len() == 1 && pending_holes[0].is_empty();
+        let is_first_snapshot = group.iter().all(|replica| !replica.has_snapshot);
+        if is_atomic || is_first_snapshot {
             for replica in group.iter() {
                 replica.files.roll_forward()?;
             }
@@ -273,7 +275,7 @@ impl LocalReplica {
         // Two phases: each replica is prepared to count as committed once the record exists, so
         // writing the record commits them all.
         let record = group[0].files.new_commit_record_path()?;
-        for (replica, holes) in group.iter().zip(&holes) {
+        for (replica, holes) in group.iter().zip(&pending_holes) {
             replica.files.prepare(holes, &record)?;
         }
         write_commit_record(&record)?;
@@ -283,9 +285,9 @@ impl LocalReplica {
         Ok(remove(&record)?)
     }
 
-    /// Returns the holes that the snapshot still lacks.
-    fn sync(&mut self) -> Result<BlockSet, VolumeReplicaError> {
-        self.change(|replica, session| {
+    /// Finishes receiving the snapshot, and returns the holes that are yet to be punched in it.
+    fn sync_snapshot(&mut self) -> Result<BlockSet, VolumeReplicaError> {
+        self.write_in_session(|replica, session| {
             let incomplete = || ApplyError::Incomplete { image: replica.files.image.clone() };
             let mut receiver = session.receiver.take().ok_or_else(incomplete)?;
             receiver.finish()?;
@@ -314,7 +316,7 @@ impl LocalReplica {
     }
 
     /// Runs a step that may write to the image. A failure ends the session.
-    fn change<T>(
+    fn write_in_session<T>(
         &mut self,
         step: impl FnOnce(&Self, &mut Session) -> Result<T, VolumeReplicaError>,
     ) -> Result<T, VolumeReplicaError> {
@@ -325,7 +327,7 @@ impl LocalReplica {
 
         // If something else has written to the image, the tracked writes are incomplete, which ends
         // the link to the sender.
-        let result = if self.is_modified() {
+        let result = if self.is_modified_by_others() {
             self.link.lock().id = None;
             Err(VolumeReplicaError::Modified { image })
         } else {
@@ -337,7 +339,8 @@ impl LocalReplica {
         if result.is_ok() {
             self.session = Some(session);
         } else {
-            let _is_repeated_before_any_use = self.reset();
+            // A failed reset is harmless: `start_resync` repeats it before the next session.
+            let _ = self.reset();
         }
         result
     }
@@ -345,7 +348,7 @@ impl LocalReplica {
     /// Ends the session, and returns to the last committed snapshot.
     fn reset(&mut self) -> Result<(), VolumeIoError> {
         self.session = None;
-        if self.is_modified() {
+        if self.is_modified_by_others() {
             self.link.lock().id = None;
         }
         self.has_snapshot = self.files.recover()?;
@@ -358,7 +361,7 @@ impl LocalReplica {
         Ok(())
     }
 
-    fn is_modified(&self) -> bool {
+    fn is_modified_by_others(&self) -> bool {
         FileStamp::of(self.path()).is_none_or(|now| self.link.lock().stamp != Some(now))
     }
 

@@ -156,7 +156,7 @@ impl BlockSender {
             device_number,
             attachment: attachment(device_number)?,
             tracker,
-            on_gap: GapHandler(Box::new(drop)),
+            on_gap: GapHandler(Box::new(|_gap| {})),
             collected_at: Sectors::default(),
             sent: SentChecksums::default(),
             dirty: BlockSet::full(size_bytes),
@@ -218,8 +218,8 @@ impl BlockSender {
             // The replica is unknown, so compare the whole image with its checksums.
             self.link = None;
             // As in a round, take the list of written blocks first and only then read the image
-            // from disk.
-            let (size_bytes, _) = self.take_changes(Activity::Live)?;
+            // from disk. A gap in that list doesn't matter, because everything is compared.
+            let (size_bytes, _gap) = self.take_changes(Activity::Live)?;
             self.sent.resize(size_bytes);
             self.dirty =
                 baseline.compare(&self.image, size_bytes, |record| self.sent.update(record))?;
@@ -276,7 +276,7 @@ impl BlockSender {
     /// Fails if the volume is no longer mounted, or on I/O errors.
     pub fn pending(&mut self) -> Result<u64, SendError> {
         sync(&self.dir)?;
-        let size_bytes = self.collect(Activity::Live)?;
+        let size_bytes = self.collect_dirty_blocks(Activity::Live)?;
         let mut extents = Extents::new(&self.image, size_bytes);
         let mut bytes = 0;
         while let Some(extent) =
@@ -299,7 +299,7 @@ impl BlockSender {
         out: &mut impl Write,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<VolumeRoundStats, SendError> {
-        self.round(out, should_continue, Activity::Live)
+        self.send_any_round(out, should_continue, Activity::Live)
     }
 
     /// Sends the last changed blocks of a frozen volume, after which the receiver has exactly the
@@ -316,7 +316,7 @@ impl BlockSender {
         if frozen.dir != self.dir {
             return Err(SendError::NotFrozen { dir: self.dir.clone() });
         }
-        self.round(out, &|| true, Activity::Frozen)
+        self.send_any_round(out, &|| true, Activity::Frozen)
     }
 
     /// Whether the volume's disk image is still exactly what [`BlockSender::send_final`] sent,
@@ -342,7 +342,7 @@ impl BlockSender {
 
     /// Sends one round of the blocks that have changed. A round of a frozen volume completes the
     /// copy.
-    fn round(
+    fn send_any_round(
         &mut self,
         out: &mut impl Write,
         should_continue: &dyn Fn() -> bool,
@@ -352,12 +352,12 @@ impl BlockSender {
             return Err(SendError::Poisoned);
         }
 
-        let size_bytes = self.collect(activity)?;
+        let size_bytes = self.collect_dirty_blocks(activity)?;
         // A round that fails halfway leaves the copy in an unknown state, so any early return
         // leaves the sender unusable.
         self.poisoned = true;
-        // This must follow the collection, so that the data read is at least as new as the list.
-        drop_page_cache(&self.image, &self.path, None)?;
+        // Drop the cache only now, so that the data read is at least as new as the dirty list.
+        drop_page_cache(&self.image, &self.path)?;
 
         let mut out = RecordWriter::new(out);
         let start = StreamRecord::Start { round: self.rounds, size_bytes };
@@ -381,7 +381,7 @@ impl BlockSender {
 
     /// Adds the newly written blocks to the set of blocks to send, and returns the size of the
     /// volume's disk image.
-    fn collect(&mut self, activity: Activity) -> Result<u64, SendError> {
+    fn collect_dirty_blocks(&mut self, activity: Activity) -> Result<u64, SendError> {
         // The tracker reports each change only once, so an error here loses changes.
         let was_poisoned = std::mem::replace(&mut self.poisoned, true);
         let link = self.link.take();

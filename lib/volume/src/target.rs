@@ -89,13 +89,14 @@ impl BlockReceiver {
     /// Fails if the stream is corrupt or invalid, or the image can't be written. The copy is then
     /// unusable.
     pub fn apply(&mut self, round: impl Read) -> Result<VolumeRoundStats, ApplyError> {
-        // The flag is cleared only at the end, so any error leaves the receiver unusable.
-        if std::mem::replace(&mut self.poisoned, true) {
+        if self.poisoned {
             return Err(ApplyError::Poisoned);
         }
+        // The flag is cleared only at the end, so any error leaves the receiver unusable.
+        self.poisoned = true;
 
         let mut records = RecordReader::new(round);
-        self.start(records.next()?)?;
+        self.start_round(records.next()?)?;
         self.complete = loop {
             match records.next()? {
                 StreamRecord::Start { .. } => return invalid_stream("duplicate start record"),
@@ -156,7 +157,7 @@ impl BlockReceiver {
     }
 
     /// Validates a round's start record, and resizes the image to the size that it announces.
-    fn start(&mut self, record: StreamRecord<'_>) -> Result<(), ApplyError> {
+    fn start_round(&mut self, record: StreamRecord<'_>) -> Result<(), ApplyError> {
         let StreamRecord::Start { round, size_bytes } = record else {
             return invalid_stream("missing start record");
         };
@@ -175,7 +176,8 @@ impl BlockReceiver {
         // full size: a truncated volume must not replace the snapshot.
         let excess = size_bytes..self.image.size_bytes();
         let may_shrink = round == 0 && (self.undo.is_none() || size_bytes == max_bytes);
-        if !(excess.is_empty() || may_shrink) || !size_bytes.is_multiple_of(BLOCK_BYTES) {
+        let shrinks = !excess.is_empty();
+        if (shrinks && !may_shrink) || !size_bytes.is_multiple_of(BLOCK_BYTES) {
             return invalid_stream("volume size is unaligned or has shrunk");
         }
         if let Some(undo) = &mut self.undo {

@@ -57,7 +57,7 @@ impl UndoLog {
     /// Creates an empty undo log for `image`, which durably records the image's current size.
     pub(crate) fn create(path: &Path, image: &ImageWriter) -> Result<Self, VolumeIoError> {
         // A loop device may have written past the cache.
-        drop_page_cache(image.file(), image.path(), None)?;
+        drop_page_cache(image.file(), image.path())?;
 
         let file = File::options().append(true).create_new(true).mode(0o600).open(path);
         let file = file.map_err(failed("create", path))?;
@@ -130,6 +130,6 @@ impl UndoLog {
         log.flush().and_then(|()| self.file.sync_data()).map_err(failed("sync", &self.path))?;
 
         self.saved.merge(&blocks);
-        drop_page_cache(&self.file, &self.path, None)
+        drop_page_cache(&self.file, &self.path)
     }
 }

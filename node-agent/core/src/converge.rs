@@ -210,7 +210,9 @@ impl PrecopyController {
         let estimate = self.estimate(measured);
         let converged = !self.policy.precopy || self.fits(&estimate) || self.is_single_round_done();
         let (action, reason) = self.decide(measured, trigger, &estimate, converged);
-        self.progress = self.progress.filter(|_| !converged);
+        if converged {
+            self.progress = None;
+        }
         self.previous_remaining = Some(estimate.remaining());
         let estimate = FreezeEstimate { throttle_permille: self.permille(), ..estimate };
         PrecopyDecision { action, converged, reason, estimate }
@@ -235,12 +237,12 @@ impl PrecopyController {
     /// than that isn't worth it.
     fn fits(&self, estimate: &FreezeEstimate) -> bool {
         estimate.remaining() <= self.send_budget(estimate.fixed)
-            || (self.is_throttling_futile && self.is_futile(estimate))
+            || (self.is_throttling_futile && self.throttling_saves_too_little(estimate))
     }
 
     /// Whether throttling can save too little: a moment, or half of a freeze that misses its budget
     /// anyway.
-    fn is_futile(&self, estimate: &FreezeEstimate) -> bool {
+    fn throttling_saves_too_little(&self, estimate: &FreezeEstimate) -> bool {
         let budget = self.policy.budget;
         let gain_min =
             if estimate.fixed >= budget { estimate.fixed } else { budget.min(MIN_THROTTLE_GAIN) };
@@ -274,15 +276,16 @@ impl PrecopyController {
             FreezeTrigger::Now => {
                 (PrecopyAction::Freeze, "the scheduler requested the freeze".into())
             }
-            FreezeTrigger::Wait => self.wait(measured, estimate, converged),
+            FreezeTrigger::Wait => self.wait_for_group(measured, estimate, converged),
             FreezeTrigger::WhenReady if measured.elapsed >= self.policy.timeout => {
                 self.on_timeout(measured, converged)
             }
+            // A post-copy migration makes only one pre-copy round.
             FreezeTrigger::WhenReady if self.is_single_round_done() => {
                 (PrecopyAction::Freeze, "the remaining memory follows by post-copy".into())
             }
             FreezeTrigger::WhenReady if converged => self.shorten_freeze(measured, estimate),
-            FreezeTrigger::WhenReady => self.shrink(measured, estimate),
+            FreezeTrigger::WhenReady => self.shrink_remaining(measured, estimate),
         }
     }
 
@@ -319,7 +322,7 @@ impl PrecopyController {
 
     /// Chooses the next action while the remaining data doesn't fit the downtime budget: sends
     /// another round, throttles the task if rounds don't help, or gives up.
-    fn shrink(
+    fn shrink_remaining(
         &mut self,
         measured: &RoundMeasurement,
         estimate: &FreezeEstimate,
@@ -332,58 +335,71 @@ impl PrecopyController {
         let remaining = estimate.remaining();
         // If even full throttling doesn't help, cancel now rather than slow the task down until the
         // timeout cancels the migration anyway.
-        if self.cancels_on_timeout()
-            && self.throttle_steps == THROTTLE_STEPS.len()
-            && self.is_stuck(remaining, measured.elapsed)
-        {
-            return (
-                PrecopyAction::Cancel,
-                reason::stuck(self.policy.budget, measured, estimate).into(),
-            );
+        let is_fully_throttled = self.throttle_steps == THROTTLE_STEPS.len();
+        if is_fully_throttled && self.cancels_on_timeout() {
+            let is_stuck = self.record_throttled_round(remaining, measured.elapsed);
+            if is_stuck {
+                let reason = reason::stuck(self.policy.budget, measured, estimate);
+                return (PrecopyAction::Cancel, reason.into());
+            }
         }
 
         // A round makes progress if what remains takes clearly less time to send than it did
         // before, and than the task took to dirty it. `dirtied_in` is zero if that is unknown.
         let keeps_up =
             measured.dirtied_in.is_zero() || remaining < measured.dirtied_in * SHRINK_PERCENT / 100;
-        if remaining <= previous * SHRINK_PERCENT / 100 && keeps_up {
+        let has_shrunk = remaining <= previous * SHRINK_PERCENT / 100;
+        if has_shrunk && keeps_up {
             return (send, "the remaining data is shrinking".into());
         }
 
+        self.throttle_further(measured, estimate)
+    }
+
+    /// Chooses the next action after a round that made no progress: reduces the task's CPU quota by
+    /// one step, unless it is too early for that, it wouldn't pay, or no step is left.
+    fn throttle_further(
+        &mut self,
+        measured: &RoundMeasurement,
+        estimate: &FreezeEstimate,
+    ) -> ActionWithReason {
         // Throttling takes a while to show its effect on files, so wait between its steps. The
         // first wait starts with the first round that made no progress.
-        let stepped_at = *self.stepped_at.get_or_insert(measured.elapsed);
+        let waiting_since = self.stepped_at.unwrap_or(measured.elapsed);
+        self.stepped_at = Some(waiting_since);
+
         let is_mostly_files = estimate.is_mostly_files();
+        let saves_too_little = self.throttling_saves_too_little(estimate);
         if is_mostly_files
-            && !self.is_futile(estimate)
-            && measured.elapsed < stepped_at + FILES_THROTTLE_INTERVAL
+            && !saves_too_little
+            && measured.elapsed < waiting_since + FILES_THROTTLE_INTERVAL
         {
-            let send = PrecopyAction::Send { pause: FILES_PAUSE };
-            return (send, "recently written files must be read again".into());
+            let reason = "recently written files must be read again";
+            return (PrecopyAction::Send { pause: FILES_PAUSE }, reason.into());
         }
 
-        match THROTTLE_STEPS.get(self.throttle_steps) {
-            Some(_) if self.is_futile(estimate) => {
-                self.is_throttling_futile = true;
-                (send, "throttling would cost more than it saves in freeze time".into())
-            }
-            Some(permille) => {
-                self.throttle_steps += 1;
-                self.stepped_at = Some(measured.elapsed);
-                let reason = "the remaining data is not shrinking; throttling the task";
-                (PrecopyAction::Throttle { permille: *permille }, reason.into())
-            }
-            None => {
-                let pause = if is_mostly_files { FILES_PAUSE } else { ROUND_PAUSE };
-                let reason = "the remaining data is not shrinking, and the task is fully throttled";
-                (PrecopyAction::Send { pause }, reason.into())
-            }
+        let Some(&permille) = THROTTLE_STEPS.get(self.throttle_steps) else {
+            let pause = if is_mostly_files { FILES_PAUSE } else { ROUND_PAUSE };
+            let reason = "the remaining data is not shrinking, and the task is fully throttled";
+            return (PrecopyAction::Send { pause }, reason.into());
+        };
+
+        if saves_too_little {
+            // From the next round on, this little remaining data counts as converged.
+            self.is_throttling_futile = true;
+            let reason = "throttling would cost more than it saves in freeze time";
+            return (PrecopyAction::Send { pause: ROUND_PAUSE }, reason.into());
         }
+
+        self.throttle_steps += 1;
+        self.stepped_at = Some(measured.elapsed);
+        let reason = "the remaining data is not shrinking; throttling the task";
+        (PrecopyAction::Throttle { permille }, reason.into())
     }
 
     /// Records a pre-copy round that ran with the task's CPU fully throttled. Returns whether such
     /// rounds have stopped making progress.
-    fn is_stuck(&mut self, remaining: Duration, now: Duration) -> bool {
+    fn record_throttled_round(&mut self, remaining: Duration, now: Duration) -> bool {
         let progress = match self.progress {
             Some(last) if remaining > last.remaining * SHRINK_PERCENT / 100 => {
                 Progress { rounds_since: last.rounds_since + 1, ..last }
@@ -396,7 +412,7 @@ impl PrecopyController {
 
     /// Chooses the next action while the task waits for the rest of its migration group, which is
     /// frozen together. A task that is ready to freeze keeps its copy current with slow rounds.
-    fn wait(
+    fn wait_for_group(
         &mut self,
         measured: &RoundMeasurement,
         estimate: &FreezeEstimate,
@@ -412,14 +428,16 @@ impl PrecopyController {
         }
 
         let timed_out = measured.elapsed >= self.policy.timeout;
-        if converged || self.is_single_round_done() || self.policy.force && timed_out {
+        let is_ready_to_freeze =
+            converged || self.is_single_round_done() || (self.policy.force && timed_out);
+        if is_ready_to_freeze {
             return (PrecopyAction::Send { pause: GROUP_WAIT_PAUSE }, waiting);
         }
         if timed_out {
             return self.on_timeout(measured, converged);
         }
 
-        self.shrink(measured, estimate)
+        self.shrink_remaining(measured, estimate)
     }
 }
 

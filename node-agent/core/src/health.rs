@@ -57,30 +57,29 @@ impl ContainerProbes {
     /// Returns a container's health probes. `image` is the `HEALTHCHECK` of its container image, if
     /// any.
     pub fn of_container(container: &Container, image: Option<Probe>) -> ContainerProbes {
-        // `None` if the manifest has no `healthcheck`, so that the image's applies. `Some(None)` if
-        // the manifest turns it off.
-        let healthcheck = container.healthcheck.as_ref().map(|health| match health {
-            Health::Off => None,
-            Health::Probe(probe) => Some(probe.clone()),
-        });
         let live = container.liveness_probe.clone();
         let post_start = container.lifecycle.post_start.clone();
 
-        match container.readiness_probe.clone() {
-            None => ContainerProbes {
-                ready: healthcheck.unwrap_or(image),
-                live,
-                readiness_only: false,
-                post_start,
-            },
-            // With a readiness probe, the image's check is unused, and the manifest's `healthcheck`
-            // can only stand in for a missing liveness probe.
-            ready @ Some(_) => ContainerProbes {
-                ready,
-                live: live.or(healthcheck.flatten()),
-                readiness_only: true,
-                post_start,
-            },
+        if container.readiness_probe.is_none() {
+            let ready = match &container.healthcheck {
+                Some(Health::Probe(probe)) => Some(probe.clone()),
+                Some(Health::Off) => None,
+                None => image,
+            };
+            return ContainerProbes { ready, live, readiness_only: false, post_start };
+        }
+
+        // With a readiness probe, the image's check is unused, and the manifest's `healthcheck` can
+        // only stand in for a missing liveness probe.
+        let healthcheck = match &container.healthcheck {
+            Some(Health::Probe(probe)) => Some(probe.clone()),
+            Some(Health::Off) | None => None,
+        };
+        ContainerProbes {
+            ready: container.readiness_probe.clone(),
+            live: live.or(healthcheck),
+            readiness_only: true,
+            post_start,
         }
     }
 
@@ -230,8 +229,10 @@ impl ProbeResults {
             Err(failure) => {
                 // Failures in the start period are forgiven, unless the probe has already
                 // succeeded.
-                let counts_as_failure = state.succeeded || !is_starting;
-                state.failures = state.failures.saturating_add(u32::from(counts_as_failure));
+                if state.succeeded || !is_starting {
+                    state.failures = state.failures.saturating_add(1);
+                }
+
                 let is_new_reason =
                     state.failure.as_ref().is_none_or(|last| last.summary != failure.summary);
                 if is_new_reason {
@@ -253,17 +254,16 @@ impl ProbeResults {
             None | Some(Ok(())) => {}
         }
 
-        // Which probe's failures restart the container. With `readiness_only` and no liveness
-        // probe, `get` finds none.
+        // Which probe's failures restart the container. With `readiness_only` that is the liveness
+        // probe even if there is none, so that nothing restarts it.
         let restart_probe = if probes.live.is_some() || probes.readiness_only {
             ProbeKind::Liveness
         } else {
             ProbeKind::Readiness
         };
 
-        if let Some(probe) = probes
-            .get(restart_probe)
-            .filter(|probe| self.get(restart_probe).failures >= probe.failure_threshold)
+        if let Some(probe) = probes.get(restart_probe)
+            && self.get(restart_probe).failures >= probe.failure_threshold
         {
             let reason = format!(
                 "{}, {} times in a row",

@@ -117,7 +117,8 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
     let exit = exited.cause.exit;
     let has_failed = exited.failed_probe || !exit.success();
 
-    if !own_mode.unwrap_or(policy.mode).restarts(has_failed) {
+    let must_restart = own_mode.unwrap_or(policy.mode).restarts(has_failed);
+    if !must_restart {
         // Without a mode of its own, a sidecar that fails for good fails the task.
         if own_mode.is_none() && !exit.success() {
             return None;
@@ -129,9 +130,19 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
         return None;
     }
 
+    let restart = sidecar_backoff(policy, sidecar, exited);
+    Some(ExitedContainer { exit, restart: Some(restart), is_complete: false })
+}
+
+/// Returns when an exited sidecar restarts, and what its health counts as until then.
+fn sidecar_backoff(
+    policy: &RestartPolicy,
+    sidecar: &Container,
+    exited: &SidecarExit,
+) -> SidecarBackoff {
     let consecutive_exits =
         if is_stable(policy, exited.ran) { 1 } else { exited.earlier_exits.saturating_add(1) };
-    let until_ms = restart_at_ms(policy, consecutive_exits, exit.at_ms);
+    let until_ms = restart_at_ms(policy, consecutive_exits, exited.cause.exit.at_ms);
 
     // A single exit of a sidecar that has no ports must not remove the task from its service's
     // endpoints.
@@ -141,8 +152,8 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
     } else {
         HealthStatus::Ready
     };
-    let restart = SidecarBackoff { until_ms, consecutive_exits, health };
-    Some(ExitedContainer { exit, restart: Some(restart), is_complete: false })
+
+    SidecarBackoff { until_ms, consecutive_exits, health }
 }
 
 /// Whether a task's containers restart individually. They don't if the restart policy limits

@@ -14,7 +14,10 @@
 //! ```
 //!
 //! In a stage whose name ends in `-ing` (except `Running` and `Waiting`), a worker is operating on
-//! the instance, and only that worker's event ends the stage.
+//! the instance, and that worker's event ends the stage. The container's exit also ends `Stopping`,
+//! `Thawing` and `Releasing`.
+
+mod event;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +27,7 @@ use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId};
 use dray_model::migration::{MigrationStats, MigrationStep};
 use dray_model::task::{ContainerStatus, Exit, Migratability};
+pub use event::InstanceEvent;
 
 use crate::backoff::{restart_at_ms, should_restart};
 use crate::health::HealthStatus;
@@ -168,109 +172,6 @@ pub enum InstanceStage {
     Removing,
 }
 
-/// A change to a task instance, reported by a background worker, a container's shim or the other
-/// node of a migration.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum InstanceEvent {
-    /// The container is running.
-    Started,
-    /// An in-place update of the container's resource limits has succeeded or failed.
-    Resized {
-        /// Why the resource limits couldn't be updated. Empty on success.
-        message: String,
-    },
-    /// The container's health status changed. The first status is sent before
-    /// [`InstanceEvent::Started`], so that a container isn't considered ready before it has been
-    /// probed.
-    HealthChanged(HealthStatus),
-    /// The periodic preflight check has a result.
-    Inspected(Migratability),
-    /// The container failed to start.
-    StartFailed { message: String },
-    /// An init container failed. Counts as an exit of the task.
-    InitFailed(ExitCause),
-    /// The container exited.
-    Exited {
-        exit: Exit,
-        /// Whether the container ran long enough to reset its restart backoff.
-        stable: bool,
-        /// Human-readable cause, if the exit status doesn't show it.
-        reason: Option<String>,
-    },
-    /// The worker finished pausing or unpausing the container.
-    PauseChanged {
-        /// Whether the container is paused now.
-        paused: bool,
-        /// Why pausing or unpausing the container failed, if it did.
-        failure: Option<String>,
-    },
-    /// The worker finished stopping or starting a sidecar, successfully or not.
-    SidecarHandled,
-    /// The container could be neither signaled nor killed. The task instance is then removed, which
-    /// terminates the container by force.
-    StopFailed { message: String },
-    /// Migration target: everything that the container needs except its process is set up.
-    Prepared,
-    /// Migration target: the source node has started to send the container's state.
-    Receiving,
-    /// Migration target: the container is restored and held frozen.
-    Restored {
-        /// The steps of the restore, for the migration statistics.
-        steps: Vec<MigrationStep>,
-    },
-    /// Migration target: preparing, receiving or restoring the container failed.
-    Broken { message: String },
-    /// Migration target: the restored container is running.
-    Released {
-        /// The steps taken to resume the container, for the migration statistics.
-        steps: Vec<MigrationStep>,
-        /// Time from the freeze on the migration's source node to the resume on this node, in µs.
-        freeze_us: u64,
-    },
-    /// Migration target: the pager (userfaultfd handler) has started to copy memory pages into the
-    /// container.
-    Filling,
-    /// Migration target: all of the container's memory is present. This event may arrive before the
-    /// container runs.
-    Filled,
-    /// Migration source: the task could now be frozen within its downtime budget.
-    Converged,
-    /// Migration source: the container is frozen and the CRIU dump is in progress.
-    Froze,
-    /// Migration source: the container's state has been sent in full. The container is still
-    /// frozen.
-    Sent { stats: MigrationStats },
-    /// Migration source: dumping or sending the container failed.
-    SendFailed {
-        message: String,
-        /// Whether the container was left frozen.
-        frozen: bool,
-        /// Migration statistics collected up to the failure.
-        stats: MigrationStats,
-    },
-    /// A checkpoint is complete and its file is on disk.
-    Captured {
-        file: CheckpointFile,
-        stats: CheckpointStats,
-        /// Whether the container was left frozen.
-        frozen: bool,
-    },
-    /// Taking a checkpoint failed.
-    CaptureFailed {
-        message: String,
-        /// Whether the container was left frozen.
-        frozen: bool,
-    },
-    /// Migration source: the container is running again.
-    Thawed,
-    /// Migration source: thawing failed. The container stays frozen and the thaw is retried.
-    ThawFailed { message: String },
-    /// The task's containers and their resources have been removed completely from this node.
-    Removed,
-    /// Removing the task's containers from this node failed and will be retried.
-    RemoveFailed { message: String },
-}
-
 impl Instance {
     /// Creates the state of a task instance in the given lifecycle stage, with no restarts or exits
     /// yet.
@@ -354,7 +255,8 @@ impl Instance {
         restart_at_ms(&task.template.restart, self.consecutive_exits, self.since_ms)
     }
 
-    fn record_failure(&mut self, message: String) {
+    /// Fails the instance's migration and its unfinished checkpoint, if it has either.
+    fn fail_migration_and_checkpoint(&mut self, message: String) {
         self.finish_capture(Err(message.clone()));
         if let Some(local) = &mut self.migration {
             local.failure = Some(message);
@@ -371,8 +273,20 @@ impl Instance {
     /// Sets the stage after a CRIU dump: `Frozen` or `Running` according to `frozen`, or `Exited`
     /// if the container exited in the meantime.
     fn finish_dump(&mut self, frozen: bool, now_ms: u64) {
-        let left = if frozen { InstanceStage::Frozen } else { InstanceStage::Running };
-        self.enter(if self.exited { InstanceStage::Exited } else { left }, now_ms);
+        let stage = if frozen { InstanceStage::Frozen } else { InstanceStage::Running };
+        self.enter_unless_exited(stage, now_ms);
+    }
+
+    /// Transitions to `stage`, or to `Exited` if the container exited while the worker was busy.
+    fn enter_unless_exited(&mut self, stage: InstanceStage, now_ms: u64) {
+        self.enter(if self.exited { InstanceStage::Exited } else { stage }, now_ms);
+    }
+
+    /// In any other stage, the message says why the task isn't running, and must stay.
+    fn set_message_if_running(&mut self, message: String) {
+        if self.stage == InstanceStage::Running {
+            self.message = message;
+        }
     }
 
     fn merge_stats(&mut self, stats: &MigrationStats) {
@@ -388,58 +302,43 @@ impl ObservedState {
     pub fn observe(&mut self, id: &InstanceId, event: InstanceEvent, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(id) else { return };
         match event {
-            InstanceEvent::Removed => drop(self.instances.remove(id)),
-            InstanceEvent::RemoveFailed { message } => failed(instance, message, now_ms),
-            InstanceEvent::Started => started(instance, now_ms),
-            InstanceEvent::Inspected(found) => instance.migratability = found,
-            InstanceEvent::HealthChanged(health_status) => instance.health = health_status,
-            // In any other stage, the message says why the task isn't running, and must stay.
-            InstanceEvent::Resized { message } if instance.stage == InstanceStage::Running => {
-                instance.message = message
+            // The container's lifecycle.
+            InstanceEvent::Started => record_start(instance, now_ms),
+            InstanceEvent::StartFailed { message } => {
+                instance.filling = false;
+                instance.consecutive_exits += 1;
+                mark_failed(instance, message, now_ms);
             }
-            InstanceEvent::Resized { .. } => {}
+            InstanceEvent::InitFailed(cause) => record_init_failure(instance, &cause, now_ms),
+            InstanceEvent::Exited { exit, stable, reason } => {
+                record_exit(instance, exit, stable, reason, now_ms)
+            }
+            InstanceEvent::StopFailed { message } if instance.stage == InstanceStage::Stopping => {
+                mark_failed(instance, message, now_ms)
+            }
+            // The container may have exited in the meantime.
+            InstanceEvent::StopFailed { .. } => {}
+            InstanceEvent::Removed => drop(self.instances.remove(id)),
+            InstanceEvent::RemoveFailed { message } => mark_failed(instance, message, now_ms),
+
+            // Changes that leave the stage alone.
+            InstanceEvent::Inspected(migratability) => instance.migratability = migratability,
+            InstanceEvent::HealthChanged(health) => instance.health = health,
+            InstanceEvent::Resized { message } => instance.set_message_if_running(message),
             InstanceEvent::PauseChanged { paused, failure } => {
-                pause_changed(instance, paused, failure)
+                instance.pause = if paused { PauseState::On } else { PauseState::Off };
+                instance.set_message_if_running(failure.unwrap_or_default());
             }
             InstanceEvent::SidecarHandled => {
-                (instance.sidecar_busy, instance.cancelled) = (false, false)
+                instance.sidecar_busy = false;
+                instance.cancelled = false;
             }
-            InstanceEvent::Thawed => resumed(instance, now_ms),
-            InstanceEvent::Released { steps, freeze_us } => {
-                instance.merge_stats(&MigrationStats {
-                    steps,
-                    freeze_us,
-                    ..MigrationStats::default()
-                });
-                resumed(instance, now_ms);
-            }
-            InstanceEvent::Filling => instance.filling = true,
-            InstanceEvent::Filled => instance.filling = false,
+
+            // A migration's source, and checkpoints.
             InstanceEvent::Converged => {
                 if let Some(local) = &mut instance.migration {
                     local.converged = true;
                 }
-            }
-            InstanceEvent::StartFailed { message } => {
-                instance.filling = false;
-                instance.consecutive_exits += 1;
-                failed(instance, message, now_ms);
-            }
-            // The container may have exited in the meantime.
-            InstanceEvent::StopFailed { message } if instance.stage == InstanceStage::Stopping => {
-                failed(instance, message, now_ms)
-            }
-            InstanceEvent::StopFailed { .. } => {}
-            InstanceEvent::Exited { exit, stable, reason } => {
-                exited(instance, (exit, stable), reason, now_ms)
-            }
-            InstanceEvent::InitFailed(cause) => init_failed(instance, &cause, now_ms),
-            InstanceEvent::Prepared => instance.enter(InstanceStage::Waiting, now_ms),
-            InstanceEvent::Receiving => instance.enter(InstanceStage::Restoring, now_ms),
-            InstanceEvent::Restored { steps } => restored(instance, steps, now_ms),
-            InstanceEvent::Broken { message } => {
-                instance.record_failure(message);
-                instance.enter(InstanceStage::Broken, now_ms);
             }
             InstanceEvent::Froze => instance.enter(InstanceStage::Freezing, now_ms),
             InstanceEvent::Sent { stats } => {
@@ -448,7 +347,7 @@ impl ObservedState {
             }
             InstanceEvent::SendFailed { message, frozen, stats } => {
                 instance.merge_stats(&stats);
-                instance.record_failure(message);
+                instance.fail_migration_and_checkpoint(message);
                 instance.finish_dump(frozen, now_ms);
             }
             InstanceEvent::Captured { file, stats, frozen } => {
@@ -459,26 +358,34 @@ impl ObservedState {
                 instance.finish_capture(Err(message));
                 instance.finish_dump(frozen, now_ms);
             }
+            InstanceEvent::Thawed => record_resume(instance, now_ms),
             InstanceEvent::ThawFailed { message } => {
                 instance.message = message;
-                let stage =
-                    if instance.exited { InstanceStage::Exited } else { InstanceStage::Frozen };
-                instance.enter(stage, now_ms);
+                instance.enter_unless_exited(InstanceStage::Frozen, now_ms);
             }
-        }
-    }
-}
 
-fn pause_changed(instance: &mut Instance, paused: bool, failure: Option<String>) {
-    instance.pause = if paused { PauseState::On } else { PauseState::Off };
-    if instance.stage == InstanceStage::Running {
-        instance.message = failure.unwrap_or_default();
+            // A migration's target.
+            InstanceEvent::Prepared => instance.enter(InstanceStage::Waiting, now_ms),
+            InstanceEvent::Receiving => instance.enter(InstanceStage::Restoring, now_ms),
+            InstanceEvent::Restored { steps } => record_restore(instance, steps, now_ms),
+            InstanceEvent::Broken { message } => {
+                instance.fail_migration_and_checkpoint(message);
+                instance.enter(InstanceStage::Broken, now_ms);
+            }
+            InstanceEvent::Released { steps, freeze_us } => {
+                let stats = MigrationStats { steps, freeze_us, ..MigrationStats::default() };
+                instance.merge_stats(&stats);
+                record_resume(instance, now_ms);
+            }
+            InstanceEvent::Filling => instance.filling = true,
+            InstanceEvent::Filled => instance.filling = false,
+        }
     }
 }
 
 /// Marks a restored container as frozen and awaiting the migration's commit, unless it has exited.
 /// In that case another worker may already be operating on it.
-fn restored(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
+fn record_restore(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
     if matches!(
         instance.stage,
         InstanceStage::Starting | InstanceStage::Running | InstanceStage::Removing
@@ -488,23 +395,22 @@ fn restored(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
 
     instance.merge_stats(&MigrationStats { steps, ..MigrationStats::default() });
     if instance.exited {
-        instance.record_failure("the container exited".into());
+        instance.fail_migration_and_checkpoint("the container exited".into());
     }
 
-    instance
-        .enter(if instance.exited { InstanceStage::Exited } else { InstanceStage::Held }, now_ms);
+    instance.enter_unless_exited(InstanceStage::Held, now_ms);
 }
 
 /// Marks a thawed or resumed container as running, unless it exited before the worker reported. In
 /// that case another worker may already be operating on it.
-fn resumed(instance: &mut Instance, now_ms: u64) {
+fn record_resume(instance: &mut Instance, now_ms: u64) {
     instance.has_run = true;
     if !instance.exited {
         mark_running(instance, now_ms);
     }
 }
 
-fn started(instance: &mut Instance, now_ms: u64) {
+fn record_start(instance: &mut Instance, now_ms: u64) {
     instance.migratability = Migratability::Unknown;
     mark_running(instance, now_ms);
 }
@@ -516,58 +422,67 @@ fn mark_running(instance: &mut Instance, now_ms: u64) {
     instance.enter(InstanceStage::Running, now_ms);
 }
 
-/// Records a container exit. If a background worker is operating on the container, the stage is
-/// left unchanged: the worker will fail, and its event determines the next stage.
-fn exited(
+/// Records a container's exit and, depending on the stage, moves the instance to `Exited`. `stable`
+/// says whether the run was long enough to reset the restart backoff.
+fn record_exit(
     instance: &mut Instance,
-    (exit, stable): (Exit, bool),
+    exit: Exit,
+    stable: bool,
     reason: Option<String>,
     now_ms: u64,
 ) {
     instance.last_exit = Some(exit);
     instance.exited = true;
-
     // An exited container has no memory left to fill in.
     instance.filling = false;
-    // A stable run resets the restart backoff.
-    let earlier_exits = if stable { 0 } else { instance.consecutive_exits };
-    match instance.stage {
+
+    let changes_stage = match instance.stage {
+        // No later event would report the exit. For `Stopping`, it is the expected result.
         InstanceStage::Running
         | InstanceStage::Stopping
         | InstanceStage::Frozen
         | InstanceStage::Retained
-        | InstanceStage::Held
-        | InstanceStage::Thawing
-        | InstanceStage::Releasing => {
-            instance.consecutive_exits = earlier_exits + 1;
-            // An unhealthy container is stopped by the agent, so the probe's failure is the cause.
-            instance.message = match &instance.health {
-                HealthStatus::Unhealthy { reason: why } => why.clone(),
-                HealthStatus::Ready | HealthStatus::Unready { .. } => {
-                    reason.unwrap_or_else(|| describe_exit(&exit))
-                }
-            };
-            instance.record_failure("the container exited".into());
-            instance.enter(InstanceStage::Exited, now_ms);
-        }
+        | InstanceStage::Held => true,
+        // The worker's success will leave the stage alone, now that `exited` is set.
+        InstanceStage::Thawing | InstanceStage::Releasing => true,
+        // A worker is busy with the instance, and its event sets the next stage.
         InstanceStage::Starting
-        | InstanceStage::Exited
-        | InstanceStage::Failed
-        | InstanceStage::Unresponsive
         | InstanceStage::Copying
         | InstanceStage::Freezing
         | InstanceStage::Preparing
-        | InstanceStage::Waiting
         | InstanceStage::Restoring
-        | InstanceStage::Broken
-        | InstanceStage::Removing => {}
+        | InstanceStage::Removing => false,
+        // The instance doesn't count as having a live container anyway.
+        InstanceStage::Exited
+        | InstanceStage::Failed
+        | InstanceStage::Waiting
+        | InstanceStage::Broken => false,
+        // The instance is left alone until its shim responds.
+        InstanceStage::Unresponsive => false,
+    };
+    if !changes_stage {
+        return;
     }
+
+    instance.consecutive_exits = if stable { 1 } else { instance.consecutive_exits + 1 };
+    instance.message = match &instance.health {
+        // The agent stops unhealthy containers, so the probe's failure says more than the exit.
+        HealthStatus::Unhealthy { reason: probe_failure } => probe_failure.clone(),
+        HealthStatus::Ready | HealthStatus::Unready { .. } => {
+            reason.unwrap_or_else(|| describe_exit(&exit))
+        }
+    };
+    instance.fail_migration_and_checkpoint("the container exited".into());
+    instance.enter(InstanceStage::Exited, now_ms);
 }
 
-fn init_failed(instance: &mut Instance, cause: &ExitCause, now_ms: u64) {
+/// Counts the failure of an init container as a short run of the task that has ended.
+fn record_init_failure(instance: &mut Instance, cause: &ExitCause, now_ms: u64) {
     instance.health = HealthStatus::Ready;
     mark_running(instance, now_ms);
-    exited(instance, (cause.exit, false), Some(cause.to_string()), now_ms);
+
+    let stable = false;
+    record_exit(instance, cause.exit, stable, Some(cause.to_string()), now_ms);
 }
 
 /// Identifies one run of a container by its task instance and restart count.
@@ -590,7 +505,7 @@ pub fn probe_targets(assignment: &Assignment, observed: &ObservedState) -> BTree
     running.map(|(id, have)| (id.clone(), have.restarts)).collect()
 }
 
-fn failed(instance: &mut Instance, message: String, now_ms: u64) {
+fn mark_failed(instance: &mut Instance, message: String, now_ms: u64) {
     instance.message = message;
     instance.enter(InstanceStage::Failed, now_ms);
 }

@@ -1,6 +1,8 @@
 //! Compares the node's assignment (desired state) with the observed state and decides the next
 //! action for each task instance. Has no side effects, so it is safe to call at any time.
 
+mod started;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -10,12 +12,10 @@ use dray_model::assignment::{
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use dray_model::migration::{MigrationPhase, Side};
 use dray_model::task::DesiredState;
+pub use started::mark_started;
 
-use crate::health::HealthStatus;
 use crate::multi_container::SidecarNeed;
-use crate::observed::{
-    CheckpointCapture, Instance, InstanceStage, LocalMigration, ObservedState, PauseState,
-};
+use crate::observed::{Instance, InstanceStage, ObservedState, PauseState};
 
 /// An operation that a background worker performs on a task's containers. Every action is
 /// idempotent.
@@ -133,8 +133,9 @@ pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64)
 
         match decide(goal(assignment, &id), have, now_ms) {
             Next::Act(action) => plan.actions.push((id, *action)),
-            Next::At(ms) => {
-                plan.wake_at_ms = Some(plan.wake_at_ms.map_or(ms, |other| other.min(ms)))
+            Next::At(at_ms) => {
+                let earliest_ms = plan.wake_at_ms.unwrap_or(at_ms).min(at_ms);
+                plan.wake_at_ms = Some(earliest_ms);
             }
             Next::Settled => {}
         }
@@ -160,67 +161,6 @@ pub fn reconcile_restarts(
 
 fn has_other_epoch(observed: &ObservedState, id: &InstanceId) -> bool {
     observed.instances.keys().any(|other| other.task == id.task && other.epoch != id.epoch)
-}
-
-/// Records in the observed state that an action has started.
-pub fn mark_started(
-    observed: &mut ObservedState,
-    id: &InstanceId,
-    action: &InstanceAction,
-    now_ms: u64,
-) {
-    // Pausing, sidecar actions and cancellation leave the stage alone, and only set a flag.
-    let stage = match action {
-        InstanceAction::Start(_) => InstanceStage::Starting,
-        InstanceAction::Stop { .. } => InstanceStage::Stopping,
-        InstanceAction::Remove => InstanceStage::Removing,
-        InstanceAction::Prepare(_) => InstanceStage::Preparing,
-        InstanceAction::Send(_) | InstanceAction::Checkpoint(_) => InstanceStage::Copying,
-        InstanceAction::Release => InstanceStage::Releasing,
-        InstanceAction::Retain => InstanceStage::Retained,
-        InstanceAction::Thaw => InstanceStage::Thawing,
-        InstanceAction::Pause | InstanceAction::Unpause => {
-            let pause = if *action == InstanceAction::Pause {
-                PauseState::Pausing
-            } else {
-                PauseState::Unpausing
-            };
-            observed.instances.entry(id.clone()).and_modify(|instance| instance.pause = pause);
-            return;
-        }
-        InstanceAction::StopSidecar(_) | InstanceAction::StartSidecar(..) => {
-            let Some(instance) = observed.instances.get_mut(id) else { return };
-            instance.sidecar_busy = true;
-            if let InstanceAction::StartSidecar(task, _) = action {
-                instance.restarts = instance.restart_count(task) + 1;
-            }
-            return;
-        }
-        InstanceAction::Cancel => {
-            observed.instances.entry(id.clone()).and_modify(|instance| instance.cancelled = true);
-            return;
-        }
-    };
-    let instance =
-        observed.instances.entry(id.clone()).or_insert_with(|| Instance::new(stage, now_ms));
-
-    if let InstanceAction::Start(task) = action {
-        instance.health = HealthStatus::Ready;
-        instance.pause = PauseState::Off;
-        // A start counts as a restart only if the container has exited on this node before.
-        instance.restarts =
-            instance.last_exit.map_or(task.restarts, |_| instance.restart_count(task) + 1);
-    } else if let InstanceAction::Prepare(migration) = action {
-        instance.restarts = migration.task.restarts;
-        instance.migration = Some(LocalMigration::new(migration.migration));
-    } else if let InstanceAction::Send(migration) = action {
-        instance.migration = Some(LocalMigration::new(migration.migration));
-    } else if let InstanceAction::Checkpoint(assigned) = action {
-        instance.capture =
-            Some(CheckpointCapture { checkpoint: assigned.checkpoint.clone(), outcome: None });
-    }
-
-    instance.enter(stage, now_ms);
 }
 
 /// Returns the task instance that is waiting to receive `migration`, but only if `from` is the
@@ -251,31 +191,42 @@ fn instances(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<Inst
 
 /// Derives from the assignment what should become of one task instance on this node.
 fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
-    let is_uncommitted =
-        |m: &&MigrationAssignment| m.phase < MigrationPhase::Committed && m.task.task == id.task;
     if let Some(task) = assignment.task(id) {
         return match task.desired {
-            DesiredState::Run => {
-                let mut outgoing = assignment.migrations.values().filter(is_uncommitted);
-                // A task is dumped for one purpose at a time, and a migration comes first.
-                let migrate = outgoing.find(|m| m.side == Side::Source).map(DumpRequest::Migrate);
-                let checkpoint =
-                    || requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint);
-                Goal::Run(task, migrate.or_else(checkpoint))
-            }
+            DesiredState::Run => Goal::Run(task, requested_dump(assignment, id)),
             DesiredState::Stop => Goal::Stop(task),
         };
     }
 
+    // This node doesn't own the instance, so only a migration can need it.
     if assignment.migrations.values().any(|migration| must_retain(migration, id)) {
         return Goal::Retain;
     }
 
-    let mut incoming = assignment.migrations.values().filter(is_uncommitted);
-    match incoming.find(|m| m.side == Side::Target && m.task.epoch == id.epoch) {
+    let incoming = assignment.migrations.values().find(|migration| {
+        migration.side == Side::Target
+            && is_uncommitted(migration, id)
+            && migration.task.epoch == id.epoch
+    });
+    match incoming {
         Some(migration) => Goal::Hold(migration),
         None => Goal::Absent,
     }
+}
+
+/// Returns what a task instance should be dumped for. It is dumped for one purpose at a time, and a
+/// migration comes first.
+fn requested_dump<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<DumpRequest<'a>> {
+    let mut migrations = assignment.migrations.values();
+    match migrations.find(|one| one.side == Side::Source && is_uncommitted(one, id)) {
+        Some(migration) => Some(DumpRequest::Migrate(migration)),
+        None => requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint),
+    }
+}
+
+/// Whether `migration` is of the instance's task, at any epoch, and is yet to be committed.
+fn is_uncommitted(migration: &MigrationAssignment, id: &InstanceId) -> bool {
+    migration.phase < MigrationPhase::Committed && migration.task.task == id.task
 }
 
 /// Returns the checkpoint requested for a task instance, if any.
@@ -317,20 +268,22 @@ fn act(action: InstanceAction) -> Next {
 /// `have` is `None` if the instance doesn't exist on this node.
 fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
     match (goal, have) {
-        // Only one worker operates on an instance at a time, so wait for a pause or a sidecar's
-        // restart to finish. The exception is removing an instance that must not be on this node.
+        // Only one worker operates on an instance at a time, so the owner waits for one that is
+        // pausing or unpausing it.
         (
             Goal::Run(..) | Goal::Stop(_),
             Some(Instance { pause: PauseState::Pausing | PauseState::Unpausing, .. }),
         ) => Next::Settled,
+        // A sidecar's worker may finish while the task is to keep running. Otherwise it must yield.
         (Goal::Run(..), Some(have))
             if have.sidecar_busy && have.stage == InstanceStage::Running =>
         {
             Next::Settled
         }
         (_, Some(have)) if have.sidecar_busy => cancel(have),
-        // The target may have a complete copy, and its commit would discard what a new container
-        // has written. The status report requests an abort, after which the container starts.
+        // The container has died while it was migrating away. Don't restart it yet: the target may
+        // have a complete copy, and a commit would discard what a new container has written. The
+        // status report requests an abort, after which the container starts.
         (
             Goal::Run(_, Some(DumpRequest::Migrate(migration))),
             None | Some(Instance { stage: InstanceStage::Exited | InstanceStage::Failed, .. }),
@@ -356,41 +309,26 @@ fn keep_running(
     have: &Instance,
     now_ms: u64,
 ) -> Next {
-    // A pause applies only to the run that it was requested for. The leader may not know yet that
-    // the paused container exited and was restarted.
-    let should_pause = task.paused && have.restarts <= task.restarts;
+    let is_dump_wanted = request.is_some_and(|request| request.is_started_on(have));
     match have.stage {
-        InstanceStage::Running if have.pause == PauseState::On && should_pause => Next::Settled,
-        InstanceStage::Running if have.pause == PauseState::On => act(InstanceAction::Unpause),
-        InstanceStage::Running if should_pause && !have.filling => act(InstanceAction::Pause),
-        // An unhealthy container is restarted once it has exited.
-        InstanceStage::Running if have.health.is_unhealthy() => act(stop(task)),
-        // Migration takes priority, so that a crash-looping sidecar can't hold up a drain.
-        InstanceStage::Running => {
-            match request.map_or(Next::Settled, |request| start_dump(request, have)) {
-                Next::Settled if !have.filling => reconcile_sidecars(task, have, now_ms),
-                next @ (Next::Act(_) | Next::At(_) | Next::Settled) => next,
-            }
-        }
+        InstanceStage::Running => reconcile_running(task, request, have, now_ms),
         InstanceStage::Exited | InstanceStage::Failed => restart(task, have, now_ms),
         InstanceStage::Frozen if request.is_some_and(|request| request.keeps_frozen(have)) => {
             Next::Settled
         }
         InstanceStage::Frozen => act(InstanceAction::Thaw),
+        // This node owns the task, so the migration that restored it here has been committed.
         InstanceStage::Held => act(InstanceAction::Release),
-        // An epoch is never reused, so this instance can't run again.
+        // The task has migrated away from this instance. An epoch is never reused, so the instance
+        // can't run again.
         InstanceStage::Retained => act(InstanceAction::Remove),
         // The migration was committed to this node, but the restored (or pending) container is
         // lost.
         InstanceStage::Waiting | InstanceStage::Broken => {
             act(InstanceAction::Start(restart_assignment(task, have)))
         }
-        // The migration or checkpoint that this dump was started for is no longer wanted.
-        InstanceStage::Copying | InstanceStage::Freezing
-            if !request.is_some_and(|request| request.is_started_on(have)) =>
-        {
-            cancel(have)
-        }
+        InstanceStage::Copying | InstanceStage::Freezing if !is_dump_wanted => cancel(have),
+        // Wait for the worker, or for the shim to respond.
         InstanceStage::Starting
         | InstanceStage::Stopping
         | InstanceStage::Copying
@@ -401,6 +339,40 @@ fn keep_running(
         | InstanceStage::Restoring
         | InstanceStage::Releasing
         | InstanceStage::Removing => Next::Settled,
+    }
+}
+
+/// Chooses the next step for a running container of a task that should run.
+fn reconcile_running(
+    task: &TaskAssignment,
+    request: Option<DumpRequest<'_>>,
+    have: &Instance,
+    now_ms: u64,
+) -> Next {
+    // A pause applies only to the run that it was requested for. The leader may not know yet that
+    // the paused container exited and was restarted.
+    let should_pause = task.paused && have.restarts <= task.restarts;
+    if have.pause == PauseState::On {
+        return if should_pause { Next::Settled } else { act(InstanceAction::Unpause) };
+    }
+    if should_pause && !have.filling {
+        return act(InstanceAction::Pause);
+    }
+
+    // An unhealthy container is restarted once it has exited.
+    if have.health.is_unhealthy() {
+        return act(stop(task));
+    }
+
+    // Dumps and sidecars wait until all memory from an earlier restore has been filled in.
+    if have.filling {
+        return Next::Settled;
+    }
+
+    // A dump takes priority, so that a crash-looping sidecar can't hold up a drain.
+    match request.and_then(|request| dump_to_start(request, have)) {
+        Some(dump) => act(dump),
+        None => reconcile_sidecars(task, have, now_ms),
     }
 }
 
@@ -423,20 +395,22 @@ fn is_part_of(have: &Instance, migration: &MigrationAssignment) -> bool {
 /// is never rolled back to its checkpoint, and one that is yet to be restored never falls back to a
 /// fresh start from its container image.
 fn restart_assignment(task: &TaskAssignment, have: &Instance) -> TaskAssignment {
-    let restore = task.restore.clone().filter(|_| have.needs_restore(task));
+    let restore = if have.needs_restore(task) { task.restore.clone() } else { None };
     TaskAssignment { restore, ..task.clone() }
 }
 
-/// Starts a migration or checkpoint, but not while memory pages are still being copied into the
-/// container from an earlier restore. One that has failed on this node is aborted and never
-/// retried.
-fn start_dump(request: DumpRequest<'_>, have: &Instance) -> Next {
+/// Returns the action that starts a migration or checkpoint, if that is due. One that has failed on
+/// this node is aborted and never retried.
+fn dump_to_start(request: DumpRequest<'_>, have: &Instance) -> Option<InstanceAction> {
+    if request.is_started_on(have) {
+        return None;
+    }
+
     match request {
-        _ if have.filling || request.is_started_on(have) => Next::Settled,
-        DumpRequest::Migrate(migration) if !migration.phase.is_transfer() => Next::Settled,
-        DumpRequest::Migrate(migration) => act(InstanceAction::Send(migration.clone())),
+        DumpRequest::Migrate(migration) if !migration.phase.is_transfer() => None,
+        DumpRequest::Migrate(migration) => Some(InstanceAction::Send(migration.clone())),
         DumpRequest::Checkpoint(assigned) => {
-            act(InstanceAction::Checkpoint(Box::new(assigned.clone())))
+            Some(InstanceAction::Checkpoint(Box::new(assigned.clone())))
         }
     }
 }
@@ -485,6 +459,7 @@ fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
         | InstanceStage::Restoring
         | InstanceStage::Copying
         | InstanceStage::Freezing => cancel(have),
+        // These workers are left to finish.
         InstanceStage::Stopping
         | InstanceStage::Thawing
         | InstanceStage::Releasing
@@ -529,6 +504,7 @@ fn retain(have: &Instance) -> Next {
         | InstanceStage::Retained
         | InstanceStage::Copying
         | InstanceStage::Freezing => Next::Settled,
+        // There is no frozen container that the target could fetch memory from.
         InstanceStage::Running
         | InstanceStage::Exited
         | InstanceStage::Failed

@@ -102,21 +102,32 @@ pub fn checkpoint_file_reports(
     assignment: &Assignment,
     here: SocketAddr,
 ) -> Vec<CheckpointReport> {
-    let is_unlisted_holder = |name: &CheckpointName, digest: &String| {
-        let assigned =
-            assignment.checkpoints.get(name).filter(|assigned| !assigned.holders.contains(&here));
-        assigned.is_some_and(
-            |assigned| matches!(&assigned.action, CheckpointAction::Keep { file } if file.digest == *digest),
-        )
-    };
-    let unreported = stored.iter().filter(|(name, digest)| {
-        sent.get(*name) != Some(digest) || is_unlisted_holder(name, digest)
-    });
-    let held =
-        unreported.map(|(name, digest)| (name, CheckpointEvent::Held { digest: digest.clone() }));
-    let gone = sent.keys().filter(|name| !stored.contains_key(*name));
-    let events = held.chain(gone.map(|name| (name, CheckpointEvent::Dropped)));
-    events.map(|(name, event)| CheckpointReport { checkpoint: name.clone(), event }).collect()
+    let mut reports = Vec::new();
+    for (name, digest) in stored {
+        if sent.get(name) != Some(digest) || is_unlisted_holder(assignment, here, name, digest) {
+            let event = CheckpointEvent::Held { digest: digest.clone() };
+            reports.push(CheckpointReport { checkpoint: name.clone(), event });
+        }
+    }
+
+    for name in sent.keys().filter(|name| !stored.contains_key(*name)) {
+        let event = CheckpointEvent::Dropped;
+        reports.push(CheckpointReport { checkpoint: name.clone(), event });
+    }
+
+    reports
+}
+
+/// Whether the node at `here` is asked to keep this checkpoint file, but isn't listed as a holder.
+fn is_unlisted_holder(
+    assignment: &Assignment,
+    here: SocketAddr,
+    name: &CheckpointName,
+    digest: &str,
+) -> bool {
+    let Some(assigned) = assignment.checkpoints.get(name) else { return false };
+    let CheckpointAction::Keep { file } = &assigned.action else { return false };
+    file.digest == digest && !assigned.holders.contains(&here)
 }
 
 fn changed<K: Ord + Clone, V: PartialEq + Clone>(
@@ -129,46 +140,81 @@ fn changed<K: Ord + Clone, V: PartialEq + Clone>(
 
 /// Reports the status of one assigned task, whose instance may not exist on this node.
 fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
-    let id = task.instance();
-    let have = observed.instances.get(&id);
     // Ignore the instance of a completed task unless it is being stopped: after a reboot, its
     // leftovers can look like a failure.
-    let have = have.filter(|_| !task.finished || task.desired == DesiredState::Stop);
-    let phase = have.map_or(absent(task), |have| phase(task, have));
-    let unready_reason =
-        have.filter(|_| phase == TaskPhase::Running).and_then(|have| have.health.unready_reason());
-    let is_paused = |have: &Instance| {
-        have.stage == InstanceStage::Running
-            && matches!(have.pause, PauseState::On | PauseState::Unpausing)
-    };
+    let ignores_instance = task.finished && task.desired != DesiredState::Stop;
+    match observed.instances.get(&task.instance()) {
+        Some(have) if !ignores_instance => instance_report(task, have),
+        Some(_) | None => report_without_instance(task),
+    }
+}
 
+/// Reports the status of an assigned task from its instance on this node, `have`.
+fn instance_report(task: &TaskAssignment, have: &Instance) -> TaskReport {
+    let phase = phase(task, have);
+    let is_running = phase == TaskPhase::Running;
     let awaits_retry = matches!(phase, TaskPhase::BackOff | TaskPhase::Failed)
         && task.desired == DesiredState::Run;
-    let paused = have.is_some_and(is_paused);
-    let unready_reason = if paused { Some("paused by a user") } else { unready_reason };
+
+    let paused = have.stage == InstanceStage::Running
+        && matches!(have.pause, PauseState::On | PauseState::Unpausing);
+    let unready_reason = if paused {
+        Some("paused by a user")
+    } else if is_running {
+        have.health.unready_reason()
+    } else {
+        None
+    };
 
     TaskReport {
         task: task.task.clone(),
         epoch: task.epoch,
         phase,
-        message: unready_reason
-            .map_or_else(|| have.map(message).unwrap_or_default(), str::to_owned),
-        restarts: have.map_or(task.restarts, |have| have.restart_count(task)),
-        last_exit: have.and_then(|have| have.last_exit),
-        since_ms: have.map_or(0, |have| have.since_ms),
+        message: match unready_reason {
+            Some(reason) => reason.to_owned(),
+            None => message(have),
+        },
+        restarts: have.restart_count(task),
+        last_exit: have.last_exit,
+        since_ms: have.since_ms,
         paused,
         unready: unready_reason.is_some(),
-        transfer_phase: have.map_or(TransferPhase::Idle, |have| migration_activity(have.stage)),
-        retry_ms: have.filter(|_| awaits_retry).map_or(0, |have| have.retry_ms(task)),
-        containers: have.map(|have| have.containers.clone()).unwrap_or_default(),
-        migratability: have
-            .filter(|_| phase == TaskPhase::Running)
-            .map(|have| have.migratability.clone())
-            .unwrap_or_default(),
+        transfer_phase: transfer_phase(have.stage),
+        retry_ms: if awaits_retry { have.retry_ms(task) } else { 0 },
+        containers: have.containers.clone(),
+        migratability: if is_running {
+            have.migratability.clone()
+        } else {
+            Migratability::default()
+        },
     }
 }
 
-fn migration_activity(stage: InstanceStage) -> TransferPhase {
+fn report_without_instance(task: &TaskAssignment) -> TaskReport {
+    let phase = match task.desired {
+        DesiredState::Run if task.finished => TaskPhase::Exited,
+        DesiredState::Run => TaskPhase::Preparing,
+        DesiredState::Stop => TaskPhase::Stopped,
+    };
+
+    TaskReport {
+        task: task.task.clone(),
+        epoch: task.epoch,
+        phase,
+        message: String::new(),
+        restarts: task.restarts,
+        last_exit: None,
+        since_ms: 0,
+        paused: false,
+        unready: false,
+        transfer_phase: TransferPhase::Idle,
+        retry_ms: 0,
+        containers: Vec::new(),
+        migratability: Migratability::default(),
+    }
+}
+
+fn transfer_phase(stage: InstanceStage) -> TransferPhase {
     match stage {
         InstanceStage::Copying => TransferPhase::Copying,
         InstanceStage::Freezing
@@ -207,14 +253,7 @@ fn message(have: &Instance) -> String {
     have.message.clone()
 }
 
-fn absent(task: &TaskAssignment) -> TaskPhase {
-    match task.desired {
-        DesiredState::Run if task.finished => TaskPhase::Exited,
-        DesiredState::Run => TaskPhase::Preparing,
-        DesiredState::Stop => TaskPhase::Stopped,
-    }
-}
-
+/// Translates the stage of a task's instance to the phase that the scheduler and users see.
 fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
     match have.stage {
         // On `Unknown`, the scheduler keeps the task's previous status.
@@ -224,7 +263,8 @@ fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
         | InstanceStage::Waiting
         | InstanceStage::Restoring
         | InstanceStage::Broken => TaskPhase::Preparing,
-        // Reporting `Running` would tell the scheduler that the checkpoint is no longer needed.
+        // Restored from a checkpoint, but yet to run. Reporting `Running` would tell the scheduler
+        // that the checkpoint is no longer needed.
         InstanceStage::Held | InstanceStage::Releasing if have.needs_restore(task) => {
             TaskPhase::Preparing
         }
@@ -249,8 +289,8 @@ fn migration_report(
     observed: &ObservedState,
 ) -> Option<MigrationReport> {
     let (milestone, stats) = match migration.side {
-        Side::Source => source(migration, observed)?,
-        Side::Target => target(migration, observed)?,
+        Side::Source => source_milestone(migration, observed)?,
+        Side::Target => target_milestone(migration, observed)?,
     };
     Some(MigrationReport { migration: migration.migration, side: migration.side, milestone, stats })
 }
@@ -275,6 +315,7 @@ fn checkpoint_report(
         (None, None | Some(InstanceStage::Exited | InstanceStage::Failed)) => {
             CheckpointEvent::Failed { failure: "the container isn't running".into() }
         }
+        // The checkpoint is yet to start or to finish.
         (None, Some(_)) => return None,
     };
     Some(CheckpointReport { checkpoint: assigned.checkpoint.clone(), event })
@@ -286,7 +327,7 @@ fn failed(failure: impl Into<String>) -> Option<(Milestone, MigrationStats)> {
 
 /// Returns the milestone that this node has reached as a migration's source, or `None` if it has
 /// nothing to report.
-fn source(
+fn source_milestone(
     migration: &MigrationAssignment,
     observed: &ObservedState,
 ) -> Option<(Milestone, MigrationStats)> {
@@ -296,11 +337,16 @@ fn source(
     let have = observed.instances.get(&id);
     // After the commit, all that is left for the source is to remove its instance.
     if migration.phase >= MigrationPhase::Committed {
-        return have.is_none().then(|| (Milestone::Cleaned, MigrationStats::default()));
+        return match have {
+            Some(_) => None,
+            None => Some((Milestone::Cleaned, MigrationStats::default())),
+        };
     }
 
     let Some(have) = have else { return failed("the container no longer exists") };
-    match (have.stage, have.local_migration(migration.migration)) {
+    // `None` until this agent process has started to send the instance for this migration.
+    let local = have.local_migration(migration.migration);
+    match (have.stage, local) {
         (_, Some(LocalMigration { failure: Some(failure), stats, .. })) => {
             Some((Milestone::Failed { failure: failure.clone() }, stats.clone()))
         }
@@ -380,7 +426,7 @@ fn has_run(stage: InstanceStage) -> bool {
 
 /// Returns the milestone that this node has reached as a migration's target, or `None` if it has
 /// nothing to report.
-fn target(
+fn target_milestone(
     migration: &MigrationAssignment,
     observed: &ObservedState,
 ) -> Option<(Milestone, MigrationStats)> {
@@ -393,16 +439,14 @@ fn target(
         return committed_milestone(migration, have).map(|milestone| (milestone, stats));
     }
 
-    // After `Reserved`, this node has reported a prepared container, so having none means that it
-    // is lost. An unresponsive shim may still have it.
-    let is_unresponsive = have.is_some_and(|have| have.stage == InstanceStage::Unresponsive);
-    let lost = migration.phase > MigrationPhase::Reserved && !is_unresponsive;
-    let Some((have, local)) = have.zip(local) else {
-        return if lost {
-            failed("the target node lost the container it had prepared")
-        } else {
-            None
-        };
+    let (Some(have), Some(local)) = (have, local) else {
+        // After `Reserved`, this node has reported a prepared container, so having none means that
+        // it is lost. An unresponsive shim may still have it.
+        let is_unresponsive = have.is_some_and(|have| have.stage == InstanceStage::Unresponsive);
+        if migration.phase > MigrationPhase::Reserved && !is_unresponsive {
+            return failed("the target node lost the container it had prepared");
+        }
+        return None;
     };
     if let Some(failure) = &local.failure {
         return failed(failure.clone());

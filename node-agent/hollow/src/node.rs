@@ -17,7 +17,7 @@ use dray_proto::messages::{
     AgentMessage, CatalogApplied, Heartbeat, Hello, SchedulerMessage, UsageReport,
 };
 use tokio::sync::Semaphore;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, interval_at};
 use tonic::transport::Endpoint;
 
 use crate::report::Reported;
@@ -37,12 +37,12 @@ pub(crate) async fn run(
     permits: Arc<Semaphore>,
 ) {
     let quiet = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL);
-    let mut search = LeaderDiscovery::new(credentials, &schedulers, number as usize, quiet);
+    let mut discovery = LeaderDiscovery::new(credentials, &schedulers, number as usize, quiet);
     loop {
-        if let Err(error) = run_session(&name, number, &mut search, &permits).await {
+        if let Err(error) = run_session(&name, number, &mut discovery, &permits).await {
             tracing::debug!(node = name, "{error:#}");
         }
-        search.back_off().await;
+        discovery.back_off().await;
     }
 }
 
@@ -50,13 +50,13 @@ pub(crate) async fn run(
 async fn run_session(
     name: &str,
     number: u32,
-    search: &mut LeaderDiscovery,
+    discovery: &mut LeaderDiscovery,
     permits: &Semaphore,
 ) -> Result<()> {
     // The permits limit how many nodes connect at the same time.
     let permit = permits.acquire().await?;
     let LeaderSession { sender, mut receiver, .. } =
-        search.attach(hello(name, number)?, ATTACH_TIMEOUT).await?;
+        discovery.attach(hello(name, number)?, ATTACH_TIMEOUT).await?;
     drop(permit);
 
     let Some(SchedulerMessage::Welcome(welcome)) = receiver.message().await? else {
@@ -65,13 +65,7 @@ async fn run_session(
 
     let mut heartbeats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Stagger the nodes' usage reports over the interval, so that they don't all arrive at once.
-    let usage_interval = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
-    let mut usage_reports = tokio::time::interval_at(
-        tokio::time::Instant::now() + usage_interval * (number % 100) / 100,
-        usage_interval,
-    );
-    usage_reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut usage_reports = usage_report_timer(number);
 
     let mut assignment = Assignment::default();
     let mut reported = Reported::default();
@@ -104,6 +98,15 @@ async fn run_session(
             }
         }
     }
+}
+
+/// Staggers the nodes' usage reports over their interval, so that they don't all arrive at once.
+fn usage_report_timer(node_number: u32) -> Interval {
+    let period = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
+    let delay_percent = node_number % 100;
+    let mut timer = interval_at(Instant::now() + period * delay_percent / 100, period);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    timer
 }
 
 /// Simulates resource usage: up to one CPU and 1 GiB per task, derived from the task's ordinal in

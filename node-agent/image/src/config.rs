@@ -39,19 +39,19 @@ impl ImageConfig {
     pub(crate) fn from_oci(configuration: &ImageConfiguration) -> Result<Self, ConfigError> {
         let Some(config) = configuration.config() else { return Ok(Self::default()) };
 
+        let mut entrypoint = list(config.entrypoint());
+        // `ENTRYPOINT [""]` removes the entry point of the base image.
+        if entrypoint == [""] {
+            entrypoint.clear();
+        }
+        let env =
+            list(config.env()).iter().map(|entry| parse_env(entry)).collect::<Result<_, _>>()?;
+
         Ok(Self {
-            // `ENTRYPOINT [""]` removes the entry point of the base image.
-            entrypoint: config
-                .entrypoint()
-                .clone()
-                .filter(|words| *words != [""])
-                .unwrap_or_default(),
+            entrypoint,
             volumes: list(config.volumes()),
             command: list(config.cmd()),
-            env: list(config.env())
-                .iter()
-                .map(|entry| parse_env(entry))
-                .collect::<Result<_, _>>()?,
+            env,
             user: config.user().clone().unwrap_or_default(),
             working_dir: parse_working_dir(config),
             stop_signal: config.stop_signal().clone().filter(|signal| !signal.is_empty()),

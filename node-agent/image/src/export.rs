@@ -42,8 +42,7 @@ impl ImageStore {
         // The lock keeps garbage collection from removing the blobs.
         let _shared = self.lock_shared()?;
         let stored = std::fs::read_to_string(self.blob_path(image.platform_manifest_digest()))?;
-        let converted =
-            MEDIA_TYPES.iter().fold(stored, |text, (docker, oci)| text.replace(docker, oci));
+        let converted = with_oci_media_types(stored);
         let manifest =
             Blob { digest: Digest::of(converted.as_bytes()), size: converted.len() as u64 };
         let mut archive = tar::Builder::new(writer);
@@ -52,33 +51,34 @@ impl ImageStore {
             ("oci-layout", LAYOUT.to_owned()),
             ("index.json", index(&manifest, reference)),
             ("manifest.json", docker_contents(image, reference)),
-            (&path(&manifest), converted),
+            (&path_in_archive(&manifest), converted),
         ] {
             append(&mut archive, name, text.len() as u64, text.as_bytes())?;
         }
 
         // The converted manifest was written above, in place of the stored one.
         for blob in image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()) {
-            append(
-                &mut archive,
-                &path(blob),
-                blob.size,
-                File::open(self.blob_path(&blob.digest))?,
-            )?;
+            let content = File::open(self.blob_path(&blob.digest))?;
+            append(&mut archive, &path_in_archive(blob), blob.size, content)?;
         }
 
         archive.into_inner()?.flush()
     }
 }
 
-fn path(blob: &Blob) -> String {
+fn with_oci_media_types(manifest: String) -> String {
+    MEDIA_TYPES.iter().fold(manifest, |text, (docker, oci)| text.replace(docker, oci))
+}
+
+fn path_in_archive(blob: &Blob) -> String {
     format!("blobs/sha256/{}", blob.digest.hex())
 }
 
 fn docker_contents(image: &Image, reference: &ImageReference) -> String {
     let tags = Vec::from_iter(reference.tag().map(|_| reference.short()));
-    let layers: Vec<_> = image.layers.iter().map(|layer| path(&layer.blob)).collect();
-    json!([{ "Config": path(&image.config_blob), "RepoTags": tags, "Layers": layers }]).to_string()
+    let layers: Vec<_> = image.layers.iter().map(|layer| path_in_archive(&layer.blob)).collect();
+    json!([{ "Config": path_in_archive(&image.config_blob), "RepoTags": tags, "Layers": layers }])
+        .to_string()
 }
 
 fn index(manifest: &Blob, reference: &ImageReference) -> String {

@@ -50,13 +50,18 @@ impl<'a> ImageFiles<'a> {
         while let Some(name) = remaining.pop() {
             match name.to_str() {
                 Some(".") => continue,
-                Some("..") => drop(resolved.pop()),
+                Some("..") => {
+                    resolved.pop();
+                }
                 _ => resolved.push(name),
             }
 
-            let is_covered = covered.iter().any(|dir| resolved.starts_with(dir));
-            let file = if is_covered { None } else { self.find(&resolved) };
-            let Some(target) = file.and_then(|file| file.read_link().ok()) else { continue };
+            if covered.iter().any(|dir| resolved.starts_with(dir)) {
+                continue;
+            }
+            let Some(file) = self.find(&resolved) else { continue };
+            // This fails for anything but a symlink.
+            let Ok(target) = file.read_link() else { continue };
 
             links_followed += 1;
             if links_followed > LINKS_MAX {
@@ -174,13 +179,8 @@ pub(crate) fn record_summary(layer: &Path) -> io::Result<()> {
 fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
     let mut cached = [0_u8; HIGH_OWNERS_MAX * size_of::<u32>()];
     if let Ok(length) = lgetxattr(layer, HIGH_OWNERS, &mut cached[..]) {
-        return Ok(cached[..length]
-            .as_chunks()
-            .0
-            .iter()
-            .copied()
-            .map(u32::from_le_bytes)
-            .collect());
+        let (ids, _remainder) = cached[..length].as_chunks();
+        return Ok(ids.iter().copied().map(u32::from_le_bytes).collect());
     }
 
     let mut owners = BTreeSet::new();

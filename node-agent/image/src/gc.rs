@@ -132,7 +132,9 @@ impl Sweep {
             }
 
             match self.remove(&entry) {
-                Ok(()) => drop(removed.insert(digest)),
+                Ok(()) => {
+                    removed.insert(digest);
+                }
                 Err(cause) => self.failures.push((entry.path(), cause)),
             }
         }

@@ -121,7 +121,7 @@ impl Image {
         };
         let manifest: ImageManifest = parse("manifest", digest, &manifest_bytes)?;
 
-        let config_blob = blob("manifest", digest, manifest.config())?;
+        let config_blob = parse_descriptor("manifest", digest, manifest.config())?;
         let config_bytes = read_document("configuration", &config_blob.digest, &mut read)?;
         let configuration: ImageConfiguration =
             parse("configuration", &config_blob.digest, &config_bytes)?;
@@ -178,7 +178,7 @@ fn parse<T: DeserializeOwned>(
     serde_json::from_slice(bytes).map_err(malformed)
 }
 
-fn blob(
+fn parse_descriptor(
     document: &'static str,
     digest: &Digest,
     descriptor: &Descriptor,
@@ -205,14 +205,20 @@ fn pair_layers(
     }
 
     if layers.len() != diff_ids.len() {
-        let layers = layers.len();
-        let diff_ids = diff_ids.len();
-        return Err(ImageError::LayerCount { digest: manifest_digest.clone(), layers, diff_ids });
+        return Err(ImageError::LayerCount {
+            digest: manifest_digest.clone(),
+            layers: layers.len(),
+            diff_ids: diff_ids.len(),
+        });
     }
 
-    let pair = |(layer, diff_id): (_, &String)| {
+    let mut paired = Vec::new();
+    for (descriptor, diff_id) in layers.iter().zip(diff_ids) {
         let diff_id = parse_digest("configuration", config_digest, diff_id)?;
-        Ok(Layer { blob: blob("manifest", manifest_digest, layer)?, diff_id })
-    };
-    layers.iter().zip(diff_ids).map(pair).collect()
+        paired.push(Layer {
+            blob: parse_descriptor("manifest", manifest_digest, descriptor)?,
+            diff_id,
+        });
+    }
+    Ok(paired)
 }

@@ -81,7 +81,7 @@ impl ImageStore {
 
         self.publish(
             staging,
-            choose(candidates, options.reference.as_ref())?,
+            choose_images(candidates, options.reference.as_ref())?,
             &options.architecture,
         )
     }
@@ -114,7 +114,7 @@ impl ImageStore {
     ) -> Result<Vec<ImportedImage>, ImportError> {
         let mut imported = Vec::new();
         for (reference, manifest) in &named {
-            let image = check_image(manifest, architecture, &staging)?;
+            let image = load_and_verify(manifest, architecture, &staging)?;
             imported.push(ImportedImage { reference: reference.clone(), image });
         }
 
@@ -131,12 +131,12 @@ impl ImageStore {
 }
 
 /// Selects which of an archive's container images to import, and the name of each.
-fn choose(
+fn choose_images(
     candidates: Vec<Candidate>,
     wanted: Option<&ImageReference>,
 ) -> Result<Vec<(ImageReference, Digest)>, ImportError> {
     let Some(wanted) = wanted else { return choose_all(candidates) };
-    let names: Vec<String> =
+    let available_names: Vec<String> =
         candidates.iter().flat_map(|candidate| candidate.names.clone()).collect();
     let is_wanted_name =
         |name: &String| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short());
@@ -149,15 +149,13 @@ fn choose(
         .into_iter()
         .find(|c| is_only_image || has_wanted_digest(c) || has_wanted_name(c))
     else {
-        return Err(ImportError::Ambiguous { wanted: wanted.clone(), names });
+        return Err(ImportError::Ambiguous { wanted: wanted.clone(), names: available_names });
     };
 
-    match wanted.digest() {
-        Some(digest) if *digest != chosen.manifest => {
-            Err(ImportError::PinMismatch { wanted: wanted.clone(), actual: chosen.manifest })
-        }
-        Some(_) | None => Ok(vec![(wanted.clone(), chosen.manifest)]),
+    if wanted.digest().is_some_and(|pinned| *pinned != chosen.manifest) {
+        return Err(ImportError::PinMismatch { wanted: wanted.clone(), actual: chosen.manifest });
     }
+    Ok(vec![(wanted.clone(), chosen.manifest)])
 }
 
 fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(ImageReference, Digest)>, ImportError> {
@@ -172,7 +170,7 @@ fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(ImageReference, Digest)
 
 /// Loads a container image from the import's staging directory, and verifies its architecture and
 /// that all of its blobs are present.
-fn check_image(
+fn load_and_verify(
     manifest: &Digest,
     architecture: &str,
     staging: &Staging<'_>,

@@ -133,7 +133,7 @@ impl ImageIngest {
         }
 
         let actual = hasher.finish();
-        if (&actual, size) != (&blob.digest, blob.size) {
+        if actual != blob.digest || size != blob.size {
             return Err(IngestError::Mismatch { actual, size });
         }
 
@@ -164,11 +164,12 @@ impl ImageIngest {
                 scope.spawn(|| self.store.ensure_layer_from(layer, limits, || Ok(reader)));
 
             // Read the whole blob even if unpacking fails early, because a digest mismatch is the
-            // more useful error.
-            self.add_blob(
-                &layer.blob,
-                chunks.inspect(move |chunk| drop(to_unpacker.send(chunk.clone()))),
-            )?;
+            // more useful error. Dropping the sender along with the iterator ends the unpacker's
+            // input.
+            let shared_with_unpacker = chunks.inspect(move |chunk| {
+                let _unpacker_has_stopped = to_unpacker.send(chunk.clone());
+            });
+            self.add_blob(&layer.blob, shared_with_unpacker)?;
 
             let uncompressed_bytes =
                 unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;

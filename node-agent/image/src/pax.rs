@@ -21,25 +21,19 @@ impl<'a> PaxRecords<'a> {
         let malformed =
             || io::Error::new(io::ErrorKind::InvalidData, "malformed pax extended header");
 
-        // Skip the previous entry's padding.
+        // Skip the previous entry's padding. What follows is whole blocks.
         let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
         while let Some((header, after)) = rest.split_at_checked(BLOCK_BYTES) {
             let header = Header::from_byte_slice(header);
-            let content_size = || {
-                usize::try_from(header.entry_size().ok()?)
-                    .ok()
-                    .filter(|content_size| *content_size <= after.len())
-            };
             match header.entry_type() {
                 EntryType::XHeader => {
-                    return content_size()
-                        .and_then(|content_size| Self::parse(&after[..content_size]))
-                        .ok_or_else(malformed);
+                    let records = content_of(header, after).ok_or_else(malformed)?;
+                    return Self::parse(records).ok_or_else(malformed);
                 }
                 // A GNU long name is a pseudo-entry that may precede the pax header. Skip it.
                 EntryType::GNULongName | EntryType::GNULongLink => {
-                    rest = &after
-                        [content_size().ok_or_else(malformed)?.next_multiple_of(BLOCK_BYTES)..];
+                    let name = content_of(header, after).ok_or_else(malformed)?;
+                    rest = &after[name.len().next_multiple_of(BLOCK_BYTES)..];
                 }
                 // This is the entry's own header, so the entry has no pax records.
                 _ => break,
@@ -72,6 +66,12 @@ impl<'a> PaxRecords<'a> {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         self.0.iter().copied()
     }
+}
+
+/// Returns the content that `header` announces, from the bytes that follow the header.
+fn content_of<'a>(header: &Header, following: &'a [u8]) -> Option<&'a [u8]> {
+    let size = usize::try_from(header.entry_size().ok()?).ok()?;
+    following.get(..size)
 }
 
 /// Parses a decimal number.

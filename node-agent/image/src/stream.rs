@@ -102,9 +102,9 @@ pub(crate) fn each_entry<R: Read, E>(
     unreadable: fn(io::Error) -> E,
     mut visit: impl FnMut(&mut Entry<'_, R>, &[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
-    let headers = Rc::new(RefCell::new(Some(Vec::new())));
+    let recording = Rc::new(RefCell::new(Some(Vec::new())));
     let mut archive =
-        tar::Archive::new(HeaderRecorder { inner: reader, headers: Rc::clone(&headers) });
+        tar::Archive::new(HeaderRecorder { inner: reader, headers: Rc::clone(&recording) });
     for (entry, number) in archive.entries().map_err(unreadable)?.zip(1_u64..) {
         let mut entry = entry.map_err(unreadable)?;
         if number > max_entries {
@@ -112,11 +112,12 @@ pub(crate) fn each_entry<R: Read, E>(
             return Err(unreadable(io::Error::other(problem)));
         }
 
-        // `take` pauses the recording of headers. It resumes only after the content that `visit`
-        // left unread has been skipped, so that no content counts as a header.
-        visit(&mut entry, &headers.take().unwrap_or_default())?;
+        // The reader records what it reads only while `recording` is `Some`. Pause that until the
+        // content, including any that `visit` leaves unread, has passed.
+        let headers = recording.take().unwrap_or_default();
+        visit(&mut entry, &headers)?;
         io::copy(&mut entry, &mut io::sink()).map_err(unreadable)?;
-        headers.replace(Some(Vec::new()));
+        recording.replace(Some(Vec::new()));
     }
 
     io::copy(&mut archive.into_inner().inner, &mut io::sink()).map(drop).map_err(unreadable)

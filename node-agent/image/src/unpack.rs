@@ -138,8 +138,9 @@ impl ImageStore {
                 cause,
             };
             total_bytes += self.ensure_layer(layer, limits).map_err(failed)?;
-            roots
-                .push(self.mount_layer(&layer.diff_id).map_err(LayerError::Mount).map_err(failed)?);
+            let root =
+                self.mount_layer(&layer.diff_id).map_err(LayerError::Mount).map_err(failed)?;
+            roots.push(root);
 
             if total_bytes > limits.max_bytes {
                 return Err(UnpackError::TooLarge {

@@ -141,6 +141,9 @@ pub fn prepare(
     stdio: StdioFds<'_>,
 ) -> Result<PreparedRestore, RestoreError> {
     set_child_subreaper(true).context("become a child subreaper")?;
+
+    // CRIU inherits these descriptors under the same numbers, by which the restore request will
+    // name them.
     let mut inherit = Vec::new();
     let mut stdio_fds = [None; 3];
     for (stream, number) in stdio.into_iter().zip(&mut stdio_fds) {
@@ -240,35 +243,19 @@ impl PreparedRestore {
             remove_shared_state(&self.spec)?;
         }
 
-        // Patch the images, mostly to work around CRIU's limits. The patches that concern files
-        // come before the validation, which then covers their results.
-        deleted::hand_over(&self.spec, &self.memfds)?;
-        dray_criu::ghosts::merge_duplicates(&self.spec.images)?;
-        dray_criu::executables::separate_from_paths(&self.spec.images)?;
-
-        let added_restrictions = match &self.spec.security_context {
-            Some(security) => validation::validate_images(&self.spec, security, &manifest)?,
-            None => BTreeSet::new(),
-        };
-        // On a CPU without XSAVE, CRIU refuses extended registers even if they are unused.
-        if !is_x86_feature_detected!("xsave") {
-            dray_criu::registers::remove_xsave(&self.spec.images)?;
-        }
-
-        clear_parent_death_signals(&self.spec.images)?;
-        let (memfds, seals) = memfds::hand_over(
-            &self.spec,
-            self.pid().cast_signed(),
-            std::mem::take(&mut self.memfds),
-        )?;
-
+        let added_restrictions = self.patch_and_validate_images(&manifest)?;
+        let criu_pid = self.pid().cast_signed();
+        let (memfds, seals) =
+            memfds::hand_over(&self.spec, criu_pid, std::mem::take(&mut self.memfds))?;
         separate_offsets(&self.spec.images)?;
         dray_criu::zombies::leave_dead_sessions(&self.spec.images)?;
+
         // Build the request, and let CRIU run through its hooks.
         let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
         let logs = open_detached(&self.spec.logs).path_context("open", &self.spec.logs)?;
-        let mut inherited = inherited(&manifest.stdio, self.stdio);
-        inherited.extend(self.pid_namespace.take().into_iter().chain(memfds));
+        let mut inherited = inherited_stdio(&manifest.stdio, self.stdio);
+        inherited.extend(self.pid_namespace.take());
+        inherited.extend(memfds);
 
         let request = request(&self.spec, inherited, images.as_raw_fd(), logs.as_raw_fd());
         let log = self.spec.logs.join(RESTORE_LOG_FILE);
@@ -281,12 +268,37 @@ impl PreparedRestore {
             cgroups: manifest.cgroups,
         };
 
-        let mut run =
-            RestoreRun::new(&self.spec, inputs, (self.pid().cast_signed(), self.main_init), hook);
+        let mut run = RestoreRun::new(&self.spec, inputs, criu_pid, self.main_init, hook);
         let result = self
             .session
             .run(&request, &log, &mut |notification| run.handle_notification(notification));
         run.finish(result.map(drop))
+    }
+
+    /// Patches the images, mostly to work around CRIU's limits, and validates them. Returns the
+    /// security restrictions that the validation has added.
+    fn patch_and_validate_images(
+        &self,
+        manifest: &DumpManifest,
+    ) -> Result<BTreeSet<AddedRestriction>, RestoreError> {
+        // These patches concern files. They come before the validation, which then covers their
+        // results.
+        deleted::hand_over(&self.spec, &self.memfds)?;
+        dray_criu::ghosts::merge_duplicates(&self.spec.images)?;
+        dray_criu::executables::separate_from_paths(&self.spec.images)?;
+
+        let added_restrictions = match &self.spec.security_context {
+            Some(security) => validation::validate_images(&self.spec, security, manifest)?,
+            None => BTreeSet::new(),
+        };
+
+        // On a CPU without XSAVE, CRIU refuses extended registers even if they are unused.
+        if !is_x86_feature_detected!("xsave") {
+            dray_criu::registers::remove_xsave(&self.spec.images)?;
+        }
+        clear_parent_death_signals(&self.spec.images)?;
+
+        Ok(added_restrictions)
     }
 }
 
@@ -315,7 +327,7 @@ pub fn set_parent_death_signal(init: i32) -> Result<(), InjectError> {
 
 /// Maps each dumped stdio pipe to the descriptor that replaces it. A pipe shared by two streams
 /// must be listed only once.
-fn inherited(pipes: &StdioPipes, numbers: [Option<i32>; 3]) -> Vec<InheritFd> {
+fn inherited_stdio(pipes: &StdioPipes, numbers: [Option<i32>; 3]) -> Vec<InheritFd> {
     let mut found: Vec<InheritFd> = Vec::new();
     for (pipe, number) in pipes.iter().zip(numbers) {
         let (Some(inode), Some(fd)) = (pipe, number) else { continue };

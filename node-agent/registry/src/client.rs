@@ -67,51 +67,10 @@ impl RegistryClient {
         settings: RegistrySettings,
         notify: RetryNotifier,
     ) -> Result<RegistryClient, RegistryError> {
-        let scheme = if settings.plain_http { "http" } else { "https" };
-        let host =
-            if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
-        let base = Url::parse(&format!("{scheme}://{host}/v2/"));
-        let base = base.map_err(|error| {
-            RegistryError::Settings(format!("invalid registry host {host:?}: {error}"))
-        })?;
-
-        // Signature keys are looked up by the literal host, so an alias such as `:0443` must not
-        // reach the same registry.
-        let with_port = format!(
-            "{}:{}",
-            base.host_str().unwrap_or_default(),
-            base.port_or_known_default().unwrap_or_default()
-        );
-
-        if host != base.authority() && host != with_port {
-            return Err(RegistryError::Settings(format!(
-                "registry host {host} must be written as {}",
-                base.authority()
-            )));
-        }
-
-        let mut http = reqwest::Client::builder()
-            .user_agent(concat!("dray/", env!("CARGO_PKG_VERSION")))
-            .tls_backend_preconfigured(tls::config(&settings.authorities_pem)?)
-            // Also applies to token servers and redirects.
-            .https_only(!settings.plain_http)
-            // `RedirectingClient` follows redirects instead, without leaking credentials.
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT);
-
-        if !settings.proxy.is_empty() {
-            let unusable =
-                |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
-            http = http.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
-        }
-
-        let scope = String::new();
+        let base = base_url(&settings)?;
+        let http = http_client(&settings)?;
         let auth = Mutex::new(RequestAuth::Anonymous);
-        let http = RedirectingClient {
-            inner: http.build()?,
-            default_port_only: settings.default_port_only,
-        };
-        Ok(RegistryClient { settings, http, base, scope, auth, notify })
+        Ok(RegistryClient { settings, http, base, scope: String::new(), auth, notify })
     }
 
     /// Returns a client with pull access to a repository, such as `library/redis`.
@@ -225,11 +184,8 @@ impl RegistryClient {
     ) -> Result<Response, RegistryError> {
         let auth = if self.is_registry_origin(url) { self.auth() } else { RequestAuth::Anonymous };
         let request = auth.add_to(request).build()?;
-        let response = with_timeout(
-            request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT),
-            self.http.follow(request),
-        )
-        .await?;
+        let timeout = request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT);
+        let response = with_timeout(timeout, self.http.follow(request)).await?;
 
         // The registry has authorized the request and redirected it to its storage, so the
         // presigned URL may have expired. This error causes a retry, which gets a new one.
@@ -261,4 +217,48 @@ impl Repository {
     pub(crate) fn url(&self, path: &str) -> Result<Url, RegistryError> {
         self.registry.url(&format!("/v2/{}/{path}", self.name))
     }
+}
+
+/// Returns the URL of the registry's API. Fails unless the host is in its canonical form.
+fn base_url(settings: &RegistrySettings) -> Result<Url, RegistryError> {
+    let scheme = if settings.plain_http { "http" } else { "https" };
+    let host = if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
+    let base = Url::parse(&format!("{scheme}://{host}/v2/")).map_err(|error| {
+        RegistryError::Settings(format!("invalid registry host {host:?}: {error}"))
+    })?;
+
+    // Signature keys are looked up by the literal host, so an alias such as `:0443` must not reach
+    // the same registry. Only spelling out the default port is allowed.
+    let with_port = format!(
+        "{}:{}",
+        base.host_str().unwrap_or_default(),
+        base.port_or_known_default().unwrap_or_default()
+    );
+    if host != base.authority() && host != with_port {
+        return Err(RegistryError::Settings(format!(
+            "registry host {host} must be written as {}",
+            base.authority()
+        )));
+    }
+
+    Ok(base)
+}
+
+fn http_client(settings: &RegistrySettings) -> Result<RedirectingClient, RegistryError> {
+    let mut builder = reqwest::Client::builder()
+        .user_agent(concat!("dray/", env!("CARGO_PKG_VERSION")))
+        .tls_backend_preconfigured(tls::config(&settings.authorities_pem)?)
+        // Also applies to token servers and redirects.
+        .https_only(!settings.plain_http)
+        // `RedirectingClient` follows redirects instead, without leaking credentials.
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT);
+
+    if !settings.proxy.is_empty() {
+        let unusable =
+            |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
+        builder = builder.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
+    }
+
+    Ok(RedirectingClient { inner: builder.build()?, default_port_only: settings.default_port_only })
 }

@@ -91,13 +91,12 @@ impl AuthChallenge {
     ) -> Result<RequestAuth, RegistryError> {
         let basic_auth = login.cloned().map_or(RequestAuth::Anonymous, RequestAuth::Basic);
         let AuthChallenge::Bearer(url) = self else { return Ok(basic_auth) };
-        let token_response = with_timeout(
-            RESPONSE_TIMEOUT,
-            http.follow(basic_auth.add_to(http.inner.get(url)).build()?),
-        )
-        .await?;
-        let token_response: Value =
-            serde_json::from_slice(&body(check_status(token_response).await?).await?)?;
+
+        let request = basic_auth.add_to(http.inner.get(url)).build()?;
+        let response = with_timeout(RESPONSE_TIMEOUT, http.follow(request)).await?;
+        let response = check_status(response).await?;
+        let token_response: Value = serde_json::from_slice(&body(response).await?)?;
+
         // The token specification allows either name for the field.
         let token = ["token", "access_token"]
             .iter()

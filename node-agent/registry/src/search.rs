@@ -66,14 +66,9 @@ impl RegistryClient {
                 .and_then(|link| url.join(link.split(['<', '>']).nth(1)?).ok());
             let page: Value = serde_json::from_slice(&body(response).await?)?;
 
-            names.extend(
-                page[key]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .filter_map(Value::as_str)
-                    .map(String::from),
-            );
+            if let Some(listed) = page[key].as_array() {
+                names.extend(listed.iter().filter_map(Value::as_str).map(String::from));
+            }
             let Some(next) = next else { return Ok(names) };
             url = next;
         }

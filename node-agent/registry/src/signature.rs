@@ -119,6 +119,7 @@ impl Repository {
     /// Returns the blobs that may be cosign signatures of an image manifest. Sorted smallest first,
     /// so that signatures are checked before attestations, which are large.
     async fn signatures(&self, digest: &Digest) -> Result<Vec<Descriptor>, RegistryError> {
+        // Simple signing uses a manifest with this tag, and bundles use the image's referrers.
         let mut names = vec![format!("sha256-{}.sig", digest.hex())];
         let referrers =
             self.referrers(digest).await?.and_then(|index| index.manifests).unwrap_or_default();
@@ -128,9 +129,9 @@ impl Repository {
 
         let mut blobs = Vec::new();
         for name in names {
-            blobs.extend(
-                self.find(&name).await?.and_then(|manifest| manifest.layers).unwrap_or_default(),
-            );
+            if let Some(manifest) = self.find_manifest(&name).await? {
+                blobs.extend(manifest.layers.unwrap_or_default());
+            }
         }
 
         blobs.retain(|blob| {
@@ -146,11 +147,14 @@ impl Repository {
     async fn referrers(&self, digest: &Digest) -> Result<Option<ManifestOrIndex>, RegistryError> {
         match self.registry.read(self.url(&format!("referrers/{digest}"))?).await {
             Ok(index) => Ok(serde_json::from_slice(&index).ok()),
-            Err(_) => self.find(&format!("sha256-{}", digest.hex())).await,
+            Err(_) => self.find_manifest(&format!("sha256-{}", digest.hex())).await,
         }
     }
 
-    async fn find(&self, tag_or_digest: &str) -> Result<Option<ManifestOrIndex>, RegistryError> {
+    async fn find_manifest(
+        &self,
+        tag_or_digest: &str,
+    ) -> Result<Option<ManifestOrIndex>, RegistryError> {
         match self.manifest(tag_or_digest).await {
             Err(RegistryError::NotFound(_)) => Ok(None),
             fetched => Ok(Some(fetched?.manifest)),

@@ -117,27 +117,41 @@ impl Chooser<'_> {
         create: impl Fn() -> Result<OwnedFd, E>,
     ) -> Result<OwnedFd, E> {
         let Some(wanted) = minors.get(index) else { return create() };
-        // The deadline starts when the number's placeholder is first released. A released number
-        // may take a moment to become free, so that is worth retrying. Without a deadline, this
-        // process has never held the number, and another file system has it.
-        let mut deadline = None;
 
-        loop {
-            self.0.occupy(minors).context("occupy device numbers")?;
-            if self.0.held.remove(wanted).is_some() {
-                deadline.get_or_insert_with(|| Instant::now() + RELEASE_TIMEOUT);
-                let mount = create()?;
-                if minor_of(&mount).context("stat a new file system")? == *wanted {
+        self.0.occupy(minors).context("occupy device numbers")?;
+        // If this process doesn't hold the number now, another file system has it.
+        if self.0.held.contains_key(wanted) {
+            // A released number may take a moment to become free, so this is worth retrying.
+            let deadline = Instant::now() + RELEASE_TIMEOUT;
+            loop {
+                if let Some(mount) = self.try_create_with(*wanted, &create)? {
                     return Ok(mount);
                 }
+                if Instant::now() > deadline {
+                    break;
+                }
+                std::thread::sleep(RETRY_DELAY);
+                self.0.occupy(minors).context("occupy device numbers")?;
             }
-
-            if deadline.is_none_or(|deadline| Instant::now() > deadline) {
-                tracing::debug!(minor = wanted, "device number is taken; using another");
-                return create();
-            }
-            std::thread::sleep(RETRY_DELAY);
         }
+
+        tracing::debug!(minor = wanted, "device number is taken; using another");
+        create()
+    }
+
+    /// Releases the placeholder of `minor` and creates a file system, which should get that number.
+    /// Returns `None` if there is no such placeholder, or the file system got another number.
+    fn try_create_with<E: From<OsError>>(
+        &mut self,
+        minor: u32,
+        create: impl Fn() -> Result<OwnedFd, E>,
+    ) -> Result<Option<OwnedFd>, E> {
+        let Some(placeholder) = self.0.held.remove(&minor) else { return Ok(None) };
+        drop(placeholder);
+
+        let mount = create()?;
+        let actual = minor_of(&mount).context("stat a new file system")?;
+        Ok(if actual == minor { Some(mount) } else { None })
     }
 }
 
@@ -170,32 +184,41 @@ impl Pool {
         // Each placeholder takes the lowest free number, but finding out which is slow. So below
         // the range, they are created in batches, and only the one after each batch is checked. If
         // that is still below the range, so is the batch.
-        let mut unchecked = Vec::new();
+        let mut batch = Vec::new();
         loop {
-            let newest_minor = self.keep(placeholder()?, &range)?;
+            let newest_minor = self.identify_and_hold(placeholder()?, &range)?;
             if newest_minor < *range.start() {
-                self.below.append(&mut unchecked);
+                self.below.append(&mut batch);
+                batch = (0..BATCH).map(|_| placeholder()).collect::<io::Result<_>>()?;
+                continue;
             }
-            for earlier_placeholder in unchecked {
-                // The rest of the batch is beyond the range, unless a lower number has just become
-                // free. Only a reservation must catch that.
-                if self.keep(earlier_placeholder, &range)? >= *range.end()
-                    && self.reserved.is_none()
-                {
-                    break;
-                }
-            }
+
+            self.hold_batch(std::mem::take(&mut batch), &range)?;
             if newest_minor >= *range.end() {
                 return Ok(());
             }
-
-            let batch_size = if newest_minor < *range.start() { BATCH } else { 0 };
-            unchecked = (0..batch_size).map(|_| placeholder()).collect::<io::Result<_>>()?;
         }
     }
 
+    /// Checks the placeholders of a batch that may reach into `range` one by one.
+    fn hold_batch(&mut self, batch: Vec<OwnedFd>, range: &RangeInclusive<u32>) -> io::Result<()> {
+        for placeholder in batch {
+            let minor = self.identify_and_hold(placeholder, range)?;
+            // The rest of the batch is beyond the range, unless a lower number has just become
+            // free. Only a reservation must catch that.
+            if minor >= *range.end() && self.reserved.is_none() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Finds out a placeholder's number, and keeps the placeholder unless that is beyond `range`.
-    fn keep(&mut self, placeholder: OwnedFd, range: &RangeInclusive<u32>) -> io::Result<u32> {
+    fn identify_and_hold(
+        &mut self,
+        placeholder: OwnedFd,
+        range: &RangeInclusive<u32>,
+    ) -> io::Result<u32> {
         let number = minor_of(fsmount(
             &placeholder,
             FsMountFlags::FSMOUNT_CLOEXEC,

@@ -144,33 +144,38 @@ impl Exec {
     /// Sends the command to the exec helper, and waits until it has started. Returns the caller's
     /// ends of its stdio: pipes that are created here, or a PTY master that the helper sends back.
     fn send_job(&self, job: ExecJob) -> Result<ExecStdio, ExecError> {
-        let (ours, theirs) = match job.request.terminal {
-            Some(_) => (None, Vec::new()),
-            None => pipes().map(|(ours, theirs)| (Some(ours), theirs)).context("create pipes")?,
-        };
-        let fds: Vec<BorrowedFd<'_>> = theirs.iter().map(AsFd::as_fd).collect();
+        if job.request.terminal.is_some() {
+            let master = self.start_command(job, &[])?.ok_or_else(unexpected_reply)?;
+            return Ok(ExecStdio::Terminal { master });
+        }
+
+        let (ours, theirs) = pipes().context("create pipes")?;
+        self.start_command(job, &theirs)?;
+        Ok(ours)
+    }
+
+    /// Has the exec helper start the command with the stdio `pipes`. Returns the PTY master, if the
+    /// helper sends one.
+    fn start_command(&self, job: ExecJob, pipes: &[OwnedFd]) -> Result<Option<OwnedFd>, ExecError> {
+        let pipes: Vec<BorrowedFd<'_>> = pipes.iter().map(AsFd::as_fd).collect();
         self.control
-            .send_with(&HelperRequest::Run { job }, &fds)
+            .send_with(&HelperRequest::Run { job }, &pipes)
             .context("send the command to the exec helper")?;
 
         // The container can SIGSTOP the new process before it execs, in which case no reply ever
         // arrives.
-        if !wait_readable(&self.control, EXEC_START_TIMEOUT)
-            .context("read the exec helper's reply")?
-        {
+        let has_replied = wait_readable(&self.control, EXEC_START_TIMEOUT)
+            .context("read the exec helper's reply")?;
+        if !has_replied {
             return Err(OsError::new("start the command", io::ErrorKind::TimedOut).into());
         }
 
         let (event, fds) =
             self.control.receive_with::<HelperEvent>().context("read the exec helper's reply")?;
-        match (event, ours, fds.into_iter().next()) {
-            (Some(HelperEvent::Started), Some(pipes), _) => Ok(pipes),
-            (Some(HelperEvent::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
-            (Some(HelperEvent::Failed { refusal }), ..) => Err(refusal.into()),
-            (Some(HelperEvent::Started | HelperEvent::Exited { .. }) | None, ..) => {
-                Err(OsError::new("read the exec helper's reply", io::ErrorKind::UnexpectedEof)
-                    .into())
-            }
+        match event {
+            Some(HelperEvent::Started) => Ok(fds.into_iter().next()),
+            Some(HelperEvent::Failed { refusal }) => Err(refusal.into()),
+            Some(HelperEvent::Exited { .. }) | None => Err(unexpected_reply()),
         }
     }
 
@@ -215,6 +220,10 @@ impl Drop for Exec {
         let _gone = self.control.shut_down();
         let _reaped = self.helper.wait();
     }
+}
+
+fn unexpected_reply() -> ExecError {
+    OsError::new("read the exec helper's reply", io::ErrorKind::UnexpectedEof).into()
 }
 
 /// Creates the stdio pipes and returns the caller's ends and the command's ends.

@@ -97,25 +97,28 @@ impl Init<'_> {
     }
 
     fn execute(&self, joiner: CgroupJoiner) -> Result<Infallible, Refusal> {
-        let program = self.prepare(joiner)?;
+        let command = self.set_up_container(joiner)?;
         self.wait_for_start()?;
         if self.program == InitProgram::Blank {
             return blank::execute(self.bundle);
         }
-        Ok(program.map_or_else(|| self.resolve_program(), Ok)?.execute()?)
+
+        let command = match command {
+            Some(command) => command,
+            None => self.resolve_command()?,
+        };
+        Ok(command.execute()?)
     }
 
     /// Sets up the container and resolves its command. Returns `None` for a blank init, which has
     /// no command, and for the main container of a multi-container task, whose command is resolved
     /// at start because an init container may provide it.
-    fn prepare(&self, joiner: CgroupJoiner) -> Result<Option<ResolvedCommand>, Refusal> {
+    fn set_up_container(&self, joiner: CgroupJoiner) -> Result<Option<ResolvedCommand>, Refusal> {
         become_session_leader().context("start a session")?;
         // Join the cgroup first, so that setup is charged to the container and the cgroup namespace
         // is rooted there.
         joiner.join()?;
-        let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
-        needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
-        close_all_but(&needed).context("close inherited file descriptors")?;
+        self.close_inherited_fds().context("close inherited file descriptors")?;
 
         let rootfs = self.receive_rootfs()?;
         if self.bundle.idmap.is_some() {
@@ -132,19 +135,31 @@ impl Init<'_> {
 
         unshare(CloneFlags::CLONE_NEWCGROUP).context("create a cgroup namespace")?;
         self.connect_stdio().context("set up stdio")?;
-        let master = self.bundle.has_terminal().then(allocate_terminal);
-        let master = master.transpose().context("allocate a terminal")?;
+        let master = if self.bundle.has_terminal() {
+            Some(allocate_terminal().context("allocate a terminal")?)
+        } else {
+            None
+        };
+
         let resolves_now =
             self.program == InitProgram::Command && self.bundle.role != ContainerRole::Main;
-        let program = if resolves_now { Some(self.resolve_program()?) } else { None };
-        self.channel
-            .send_with(&InitReport::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
-            .context("report to the container's shim")?;
+        let command = if resolves_now { Some(self.resolve_command()?) } else { None };
 
-        Ok(program)
+        let master_fd = master.as_ref().map(AsFd::as_fd);
+        self.channel
+            .send_with(&InitReport::Ready { masked }, master_fd.as_slice())
+            .context("report to the container's shim")?;
+        Ok(command)
     }
 
-    fn resolve_program(&self) -> Result<ResolvedCommand, Refusal> {
+    /// Closes everything that was inherited from the shim, except the channel and the stdio pipes.
+    fn close_inherited_fds(&self) -> io::Result<()> {
+        let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
+        needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
+        close_all_but(&needed)
+    }
+
+    fn resolve_command(&self) -> Result<ResolvedCommand, Refusal> {
         let Some(process) = self.bundle.spec.process() else {
             return Err(Refusal::bad_workload("the OCI spec has no process"));
         };

@@ -6,8 +6,6 @@ use oci_spec::runtime::Mount;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::state::MountBacking;
-
 /// A validated mount of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MountPlan {
@@ -96,17 +94,6 @@ pub(crate) fn plan_mounts(mounts: &[Mount]) -> Result<Vec<MountPlan>, MountPlanE
 }
 
 impl MountPlan {
-    /// What backs the mount (tmpfs, `/dev` or a bind mount), if it is declared to CRIU as an
-    /// external mount. `None` if CRIU mounts it itself.
-    pub(crate) fn backing(&self) -> Option<MountBacking> {
-        match &self.kind {
-            MountKind::Kernel(_) => None,
-            MountKind::Tmpfs => Some(MountBacking::Tmpfs),
-            MountKind::Devices => Some(MountBacking::Devices),
-            MountKind::Cgroup | MountKind::Bind { .. } => Some(MountBacking::Bind),
-        }
-    }
-
     /// Whether the mount is a volume that belongs to this container alone
     /// ([`crate::bind_exclusive`]).
     pub(crate) fn is_volume(&self) -> bool {

@@ -83,21 +83,20 @@ fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
     let status = read_proc_file(process, "status", STATUS_BYTES_MAX)?;
     let status_values =
         |key| Some(status.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace());
-    let command = read_proc_file(process, "cmdline", COMMAND_BYTES_MAX)?
-        .replace('\0', " ")
-        .trim_end()
-        .to_owned();
+    let cmdline = read_proc_file(process, "cmdline", COMMAND_BYTES_MAX)?;
+    let command = cmdline.replace('\0', " ").trim_end().to_owned();
+
+    // `NSpid` has the PID in each nested namespace, and ends with the container's.
+    let pid = status_values("NSpid:")?.next_back()?.parse().ok()?;
+    let uid_map = read_proc_file(process, "uid_map", STATUS_BYTES_MAX)?;
+    // `Uid` starts with the real UID, followed by the effective one.
+    let effective_host_uid = status_values("Uid:")?.nth(1)?.parse().ok()?;
 
     let info = ProcessInfo {
-        // `NSpid` has the PID in each nested namespace, and ends with the container's.
-        pid: status_values("NSpid:")?.next_back()?.parse().ok()?,
+        pid,
         // The caller fills this in, once it knows the container PIDs of all processes.
         parent: 0,
-        uid: to_container_id(
-            &read_proc_file(process, "uid_map", STATUS_BYTES_MAX)?,
-            // The second value is the effective UID.
-            status_values("Uid:")?.nth(1)?.parse().ok()?,
-        )?,
+        uid: to_container_id(&uid_map, effective_host_uid)?,
         state: stat.state,
         threads: stat.num_threads.unsigned_abs(),
         cpu_ms: (stat.utime + stat.stime) * 1000 / procfs::ticks_per_second(),

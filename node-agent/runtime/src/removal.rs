@@ -44,7 +44,7 @@ fn remove_contents(top: Level) -> Result<(), Errno> {
     let mut open = VecDeque::new();
     let mut closed = Vec::new();
     loop {
-        if let Some(below) = level.clear()? {
+        if let Some(below) = level.remove_until_subdirectory()? {
             open.push_back(mem::replace(&mut level, below));
             if open.len() == OPEN_DIRS_MAX {
                 closed.extend(open.pop_front().map(|level| level.identity));
@@ -81,7 +81,7 @@ impl Level {
     /// Removes this directory's entries until it reaches a non-empty subdirectory, which it opens
     /// and returns. The caller empties that one and calls again. Returns `None` once this directory
     /// is empty.
-    fn clear(&mut self) -> Result<Option<Self>, Errno> {
+    fn remove_until_subdirectory(&mut self) -> Result<Option<Self>, Errno> {
         if let Some(emptied) = self.child.take() {
             remove(self.entries.fd()?, &emptied, AtFlags::REMOVEDIR)?;
         }
@@ -89,9 +89,12 @@ impl Level {
         while let Some(entry) = self.entries.read() {
             let entry = entry?;
             let name = entry.file_name();
-            if matches!(name.to_bytes(), b"." | b"..")
-                || self.remove_entry(name, entry.file_type())?
-            {
+            if matches!(name.to_bytes(), b"." | b"..") {
+                continue;
+            }
+
+            let is_removed = self.remove_entry(name, entry.file_type())?;
+            if is_removed {
                 continue;
             }
 

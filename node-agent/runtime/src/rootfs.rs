@@ -168,44 +168,46 @@ fn prepare_mount(
     userns: Option<BorrowedFd<'_>>,
     steps: &mut MountSteps,
 ) -> Result<(), RootfsError> {
-    let owner = bundle.root_id();
-    let mount = match &plan.kind {
+    match &plan.kind {
         // These belong to the container's namespaces, so init has to create them.
         MountKind::Kernel(fs) => {
             let action =
                 MountAction::Create { fs: *fs, attributes: plan.attributes, data: plan.data };
             steps.steps.push(MountStep { destination: plan.destination, action });
-            return Ok(());
         }
-        MountKind::Cgroup if bundle.delegates_cgroup() => bind(
-            bundle.cgroup.v2_dir()?,
-            BindOptions::default(),
-            MountAttr::set(NOSUID_NODEV_NOEXEC),
-        )?,
-        MountKind::Cgroup => return cgroup_mounts(&bundle.cgroup, &plan, owner, steps),
+        MountKind::Cgroup if bundle.delegates_cgroup() => {
+            let writable = MountAttr::set(NOSUID_NODEV_NOEXEC);
+            let mount = bind(bundle.cgroup.v2_dir()?, BindOptions::default(), writable)?;
+            steps.attach(plan.destination, MountBacking::Bind, mount);
+        }
+        MountKind::Cgroup => add_cgroup_mounts(&bundle.cgroup, &plan, bundle.root_id(), steps)?,
         MountKind::Tmpfs => {
-            // The agent has already mounted the tmpfs on the node, where a migration reads it.
-            let filesystem = bundle
-                .filesystems()
-                .into_iter()
-                .find(|filesystem| filesystem.tmpfs.as_ref() == Some(&plan));
-            clone_mount(
-                &filesystem
-                    .ok_or(Errno::NOENT)
-                    .path_context("find the tmpfs for", &plan.destination)?
-                    .mount,
-            )?
+            let mount = clone_tmpfs(bundle, &plan)?;
+            steps.attach(plan.destination, MountBacking::Tmpfs, mount);
         }
-        MountKind::Devices => devices(bundle, &plan)?,
+        MountKind::Devices => {
+            let mount = devices(bundle, &plan)?;
+            steps.attach(plan.destination, MountBacking::Devices, mount);
+        }
         MountKind::Bind { source, options } => {
             let userns = if options.idmapped { userns } else { None };
-            bind(source, *options, idmapped(plan.attributes, userns))?
+            let mount = bind(source, *options, idmapped(plan.attributes, userns))?;
+            steps.attach(plan.destination, MountBacking::Bind, mount);
         }
-    };
+    }
 
-    let backing = plan.backing().unwrap_or(MountBacking::Bind);
-    steps.attach(plan.destination, backing, mount);
     Ok(())
+}
+
+/// Clones the tmpfs that the agent has already mounted on the node, where a migration reads it.
+fn clone_tmpfs(bundle: &Bundle, plan: &MountPlan) -> Result<OwnedFd, OsError> {
+    let filesystem = bundle
+        .filesystems()
+        .into_iter()
+        .find(|filesystem| filesystem.tmpfs.as_ref() == Some(plan))
+        .ok_or(Errno::NOENT)
+        .path_context("find the tmpfs for", &plan.destination)?;
+    clone_mount(&filesystem.mount)
 }
 
 /// Mounts the overlayfs of the container image's layers and the writable layer, idmapped to
@@ -335,16 +337,16 @@ fn devices(bundle: &Bundle, plan: &MountPlan) -> Result<OwnedFd, RootfsError> {
 
 /// Prepares read-only mounts of the container's cgroup: the v2 directory itself, or a tmpfs with
 /// one directory per v1 hierarchy.
-fn cgroup_mounts(
+fn add_cgroup_mounts(
     cgroup: &Cgroup,
     plan: &MountPlan,
     owner: u32,
     steps: &mut MountSteps,
 ) -> Result<(), RootfsError> {
     let attr = MountAttr::set(plan.attributes | libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC);
-    let mut push = |destination, mount| steps.attach(destination, MountBacking::Bind, mount);
     if let Some(unified) = cgroup.unified() {
-        push(plan.destination.clone(), bind(&unified.dir, BindOptions::default(), attr)?);
+        let mount = bind(&unified.dir, BindOptions::default(), attr)?;
+        steps.attach(plan.destination.clone(), MountBacking::Bind, mount);
         return Ok(());
     }
 
@@ -356,22 +358,34 @@ fn cgroup_mounts(
     let named: Vec<(&Hierarchy, &OsStr)> = visible
         .filter_map(|hierarchy| Some((hierarchy, hierarchy.mount_point.file_name()?)))
         .collect();
-    let data =
-        [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];
-    let directory = tmpfs(&plan.destination, &data, NOSUID_NODEV_NOEXEC, owner)?;
-    for (_, name) in &named {
-        let made = mkdirat(&directory, *name, Mode::from_raw_mode(0o555));
-        made.path_context("create", plan.destination.join(name))?;
-    }
 
-    set_read_only(directory.as_fd(), MountDepth::One)
-        .path_context("set the read-only flag on", &plan.destination)?;
-    push(plan.destination.clone(), directory);
+    let parent = tmpfs_with_mount_points(&plan.destination, &named, owner)?;
+    steps.attach(plan.destination.clone(), MountBacking::Bind, parent);
     for (hierarchy, name) in named {
-        push(plan.destination.join(name), bind(&hierarchy.dir, BindOptions::default(), attr)?);
+        let mount = bind(&hierarchy.dir, BindOptions::default(), attr)?;
+        steps.attach(plan.destination.join(name), MountBacking::Bind, mount);
     }
 
     Ok(())
+}
+
+/// Creates a read-only tmpfs with an empty directory for each named cgroup hierarchy.
+fn tmpfs_with_mount_points(
+    destination: &Path,
+    hierarchies: &[(&Hierarchy, &OsStr)],
+    owner: u32,
+) -> Result<OwnedFd, RootfsError> {
+    let data =
+        [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];
+    let mount = tmpfs(destination, &data, NOSUID_NODEV_NOEXEC, owner)?;
+    for (_, name) in hierarchies {
+        let made = mkdirat(&mount, *name, Mode::from_raw_mode(0o555));
+        made.path_context("create", destination.join(name))?;
+    }
+
+    set_read_only(mount.as_fd(), MountDepth::One)
+        .path_context("set the read-only flag on", destination)?;
+    Ok(mount)
 }
 
 /// Creates a directory and its missing parents with the permissions `mode`.

@@ -47,6 +47,9 @@ use crate::sys::{survive_signal, take_stdin};
 /// Maximum number of accepted connections that have not sent their request yet.
 const PEERS_MAX: usize = 32;
 
+/// The exit code of a container whose restore failed, or whose exit status couldn't be read.
+const UNKNOWN_EXIT_CODE: i32 = 255;
+
 /// A fatal error in the shim (a container's parent process).
 #[derive(Debug, Error)]
 pub(crate) enum ShimError {
@@ -85,14 +88,22 @@ struct Shim {
     shared: Option<SharedFiles>,
     /// A pidfd of the process that a restore in progress depends on: CRIU, or a pre-restored init.
     restoring: Option<OwnedFd>,
-    /// The agent's answer to the CRIU hook that is waiting: whether the restore may proceed.
-    restore_verdict: Option<bool>,
+    restore_verdict: RestoreVerdict,
     /// The state of post-copy paging, which loads a restored container's memory on demand.
     paging: Paging,
     /// Whether to exit the event loop once the container's init process is gone.
     shutting_down: bool,
     /// Connections that requested the shutdown and get their reply when it completes.
     shutdown_waiters: Vec<Channel>,
+}
+
+/// Whether a restore may continue past the hook at which it waits for the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RestoreVerdict {
+    Pending,
+    Proceed,
+    /// The agent has refused, the pager has failed, or the container is being killed.
+    Abort,
 }
 
 /// An event source that `poll` reported as ready.
@@ -169,7 +180,7 @@ impl Shim {
             prepared: None,
             shared: None,
             restoring: None,
-            restore_verdict: None,
+            restore_verdict: RestoreVerdict::Pending,
             paging: Paging::default(),
             shutting_down: false,
             shutdown_waiters: Vec::new(),
@@ -211,7 +222,7 @@ impl Shim {
     /// Runs one iteration of the shim's event loop. Also called while CRIU waits in a restore hook,
     /// so that the shim keeps serving requests.
     fn poll_once(&mut self) -> Result<(), ShimError> {
-        let ready = self.wait().context("wait for events")?;
+        let ready = self.wait_for_events().context("wait for events")?;
         // Handle the highest index first, because handling a connection may remove it from its
         // list.
         for ready in ready.into_iter().rev() {
@@ -222,7 +233,7 @@ impl Shim {
 
     /// Blocks until an event source is ready. The caller handles the result in reverse: output
     /// before init's exit, and peers and subscribers from last to first.
-    fn wait(&self) -> io::Result<Vec<PollEvent>> {
+    fn wait_for_events(&self) -> io::Result<Vec<PollEvent>> {
         let mut sources = vec![(PollEvent::Connection, self.listener.as_fd())];
         for (index, peer) in self.peers.iter().enumerate() {
             sources.push((PollEvent::Peer(index), peer.as_fd()));

@@ -206,14 +206,11 @@ fn process(image: &ImageConfiguration, overrides: &SpecOverrides) -> Result<Proc
     let config = image.config().clone().unwrap_or_default();
     let mut process = Process::default();
     process.set_terminal(Some(overrides.terminal));
-    process.set_args(Some(args(
-        config.entrypoint().as_deref(),
-        config.cmd().as_deref(),
-        overrides,
-    )));
+    let args = args(config.entrypoint().as_deref(), config.cmd().as_deref(), overrides);
+    process.set_args(Some(args));
+    let image_env = config.env().as_deref().unwrap_or_default();
+    process.set_env(Some(environment(image_env, &overrides.env)?));
 
-    process
-        .set_env(Some(environment(config.env().as_deref().unwrap_or_default(), &overrides.env)?));
     let image_cwd =
         config.working_dir().as_deref().filter(|dir| !dir.is_empty()).map(PathBuf::from);
     process.set_cwd(overrides.cwd.clone().or(image_cwd).unwrap_or_else(|| PathBuf::from("/")));

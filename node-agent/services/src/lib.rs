@@ -90,7 +90,7 @@ impl ServiceTable {
 
         for (address, service) in wanted {
             if self.installed.get(address).is_none_or(|known| known.service != *service) {
-                self.put(*address, service).map_err(failed)?;
+                self.install(*address, service).map_err(failed)?;
             }
         }
 
@@ -99,7 +99,7 @@ impl ServiceTable {
 
     /// Installs a service IP in the BPF maps. Writes its backends before the service entry that
     /// refers to them, so that a lookup always finds a backend.
-    fn put(&mut self, service_ip: Ipv4Addr, service: &Service) -> io::Result<()> {
+    fn install(&mut self, service_ip: Ipv4Addr, service: &Service) -> io::Result<()> {
         let backends = backend_table(service);
         let backend_count = u32::try_from(backends.len()).map_err(io::Error::other)?;
         // The new backends get keys of their own, so the old ones stay valid until the entry

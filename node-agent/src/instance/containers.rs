@@ -53,9 +53,12 @@ impl fmt::Display for InstanceContainer {
 }
 
 impl InstanceContainer {
+    /// The `number` of a task's main container.
+    pub(crate) const MAIN_NUMBER: u32 = 0;
+
     /// The main container of a task instance.
     pub(crate) fn main(id: &InstanceId) -> InstanceContainer {
-        InstanceContainer { instance: id.clone(), number: 0, name: String::new() }
+        InstanceContainer { instance: id.clone(), number: Self::MAIN_NUMBER, name: String::new() }
     }
 
     /// Lists the containers in a task's template with their specs, main container first.
@@ -104,7 +107,7 @@ impl InstanceContainer {
     }
 
     pub(crate) fn is_main(&self) -> bool {
-        self.number == 0
+        self.number == Self::MAIN_NUMBER
     }
 
     /// The container's name, or `None` for the main container.

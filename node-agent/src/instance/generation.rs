@@ -29,7 +29,7 @@ pub(crate) fn first_generation() -> Result<SeedFile> {
 /// Writes a new random ID to each container's `/.dray-generation`, so that applications can detect
 /// the restore. The containers' files must already be extracted from the checkpoint, but not in use
 /// yet.
-pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> {
+pub(crate) fn write_new_generation_ids(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in list_containers(machine, id)? {
         let file = upper_dir(machine, &member).join(GENERATION_FILE);
         let new = new_id()?;

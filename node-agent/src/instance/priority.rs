@@ -102,10 +102,12 @@ fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<Ins
 
         for (member, container) in InstanceContainer::containers(&id, task) {
             let shares = cpu_shares(container.resources);
-            let class = match (freezing.is_empty(), freezing.contains(&id)) {
-                (true, _) => CpuClass::Weighted(shares),
-                (false, true) => CpuClass::Weighted(shares.max(FREEZING_SHARES)),
-                (false, false) => CpuClass::Idle,
+            let class = if must_yield(&id) {
+                CpuClass::Idle
+            } else if freezing.contains(&id) {
+                CpuClass::Weighted(shares.max(FREEZING_SHARES))
+            } else {
+                CpuClass::Weighted(shares)
             };
 
             if let Err(error) = machine.cgroup(&member).set_cpu_class(class) {

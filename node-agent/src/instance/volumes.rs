@@ -226,7 +226,7 @@ fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
 }
 
 /// Creates the symlinks which record that a task instance uses `volumes`.
-fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Result<()> {
+fn link_volumes(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Result<()> {
     let dir = links_dir(machine, id);
     replace_links(machine, &dir, volumes)
         .with_context(|| format!("failed to link the volumes of {id} in {}", dir.display()))
@@ -264,38 +264,40 @@ pub(crate) fn open_volumes(
     task: &TaskAssignment,
     contents: VolumeContents,
 ) -> Result<Vec<Mount>> {
-    let wanted = &task.template.container().volumes;
-    if task.volumes.is_empty() && wanted.is_empty() {
+    let mounts = &task.template.container().volumes;
+    if task.volumes.is_empty() && mounts.is_empty() {
         return Ok(Vec::new());
     }
     if contents != VolumeContents::InUse {
-        link(machine, id, &task.volumes)?;
+        link_volumes(machine, id, &task.volumes)?;
     }
 
     for (volume, index) in task.volumes.iter().zip(0..) {
         let local = local_volume(machine, &volume.dir);
         let opened = match contents {
-            VolumeContents::Local => open(&local, volume, machine.loop_minor(task.devices, index)),
+            VolumeContents::Local => {
+                mount_and_grow(&local, volume, machine.loop_minor(task.devices, index))
+            }
             VolumeContents::InUse if local.is_mounted() => Ok(()),
             VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
             VolumeContents::Incoming => local.create_dirs(),
         };
 
-        match opened.with_context(|| format!("failed to open volume {}/{}", task.task, volume.name))
-        {
-            // The container doesn't mount this volume and can run without it, but the task can't
-            // migrate.
-            Err(error) if !wanted.iter().any(|wanted| wanted.name == volume.name) => {
-                tracing::warn!(
-                    instance = %id,
-                    "ignoring a volume that the container does not mount: {error:#}"
-                );
+        if let Err(error) = opened {
+            let error =
+                error.context(format!("failed to open volume {}/{}", task.task, volume.name));
+            if mounts.iter().any(|mount| mount.name == volume.name) {
+                return Err(error);
             }
-            opened => opened?,
+            // The container can run without this volume, but the task can't migrate.
+            tracing::warn!(
+                instance = %id,
+                "ignoring a volume that the container does not mount: {error:#}"
+            );
         }
     }
 
-    wanted.iter().map(|wanted| volume_mount(machine, task, wanted)).collect()
+    mounts.iter().map(|mount| volume_mount(machine, task, mount)).collect()
 }
 
 fn volume_mount(machine: &Machine, task: &TaskAssignment, wanted: &VolumeMount) -> Result<Mount> {
@@ -310,7 +312,7 @@ fn volume_mount(machine: &Machine, task: &TaskAssignment, wanted: &VolumeMount) 
 /// Mounts a volume, creating it if it is new, and grows it to its assigned size if possible. A
 /// previously used volume that is missing is an error and is never recreated empty. `minor` is the
 /// preferred number of its loop device.
-fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
+fn mount_and_grow(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
     local.finish_replication()?;
     ensure!(
         local.image().exists() || !volume.used,
@@ -327,11 +329,17 @@ fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()
     }
 
     local.create_and_mount(volume.size_bytes, minor)?;
+    grow_before_start(local, volume, minor)
+}
+
+/// Grows a mounted volume that no container uses yet. If the resize tool fails or the disk is full,
+/// the task runs with the old size, and its next start tries again.
+fn grow_before_start(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
     match grow(local, volume.size_bytes) {
+        Ok(()) => Ok(()),
         // Some kernels don't support online resizing.
         Err(GrowError::Refused { .. }) => match grow_unmounted(local, volume.size_bytes, minor) {
             Ok(()) => Ok(std::fs::remove_file(local.resize_marker())?),
-            // The task can run with the old size, and the next start retries the resize.
             Err(GrowError::Tool { message, .. }) => {
                 tracing::warn!(
                     volume = volume.name,
@@ -350,7 +358,7 @@ fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()
             );
             Ok(())
         }
-        grown => Ok(grown?),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -26,6 +26,7 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }:
             continue;
         }
 
+        // Ask each peer for how long it hasn't heard from a leader.
         let assignment = node.assignment();
         let answers = join_all(
             assignment.peers.iter().map(|(name, peer)| rpc::ask_silence(&machine, name, peer)),
@@ -36,7 +37,7 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }:
             tracing::debug!("extending lease: no node can reach a leader");
             contact.extend(asked_ms);
             node.send(NodeMessage::LeaseRenewed).await;
-        } else if !contact.is_valid(0) {
+        } else if !contact.is_node_lease_valid() {
             // The node's own lease has already expired, so ask less often.
             tokio::time::sleep(EXPIRED_CHECK_INTERVAL).await;
         }

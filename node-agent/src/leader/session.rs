@@ -45,102 +45,122 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Maintains a session with the leader for the lifetime of the agent, reconnecting as needed.
 pub(crate) async fn run_sessions(agent: SessionContext, sources: ReportSources) {
     let machine = &agent.machine;
+    let first_scheduler = 0;
     let mut discovery = LeaderDiscovery::new(
         machine.credentials.clone(),
         &machine.config.schedulers,
-        0,
+        first_scheduler,
         |endpoint| endpoint,
     );
 
     let mut logged_refusals = BTreeSet::new();
-    let mut is_on_hold = false;
+    let mut sends_assignment = false;
     loop {
         discovery.set_schedulers(agent.node.schedulers(&machine.config.schedulers));
-        let attached = attach(&agent, &mut discovery, sources.clone(), is_on_hold).await;
-        let refusal =
-            attached.as_ref().err().and_then(|error| error.downcast_ref::<DiscoveryError>());
-        // A cluster whose Raft log has lost entries is *on hold*, and wants the node's assignment
-        // in the next hello. Only then may a hello be that large, so a refusal for its size ends
-        // the attempts to send it.
-        is_on_hold |= refusal.is_some_and(DiscoveryError::is_on_hold);
-        is_on_hold &= !refusal.is_some_and(DiscoveryError::is_too_large);
-
-        match attached {
-            Ok(mut session) => {
-                logged_refusals = BTreeSet::new();
-                is_on_hold = false;
-                let outcome = session.run().await;
-                let reason = outcome
-                    .err()
-                    .unwrap_or_else(|| anyhow::anyhow!("the scheduler closed the session"));
-                tracing::warn!("disconnected from the leader: {reason:#}");
-                drop(session);
-
-                let is_disk_healthy = |failures: &Option<ProbeFailures>| {
-                    failures
-                        .as_ref()
-                        .is_none_or(|failures| !failures.contains_key(&NodeProbe::Disk))
-                };
-                // A node whose disk has failed stays disconnected, so that its tasks fail over. The
-                // wait can't fail, because the probes run as long as the agent.
-                let _ = sources.failures.clone().wait_for(is_disk_healthy).await;
+        match open_session(&agent, &mut discovery, sources.clone(), sends_assignment).await {
+            Ok(session) => {
+                logged_refusals.clear();
+                sends_assignment = false;
+                run_until_disconnected(session).await;
+                // A node whose disk has failed stays disconnected, so that its tasks fail over.
+                wait_for_healthy_disk(sources.failures.clone()).await;
             }
-            Err(error) => match error.downcast_ref().and_then(DiscoveryError::permanent_refusal) {
-                Some(message) if logged_refusals.insert(message.clone()) => {
-                    tracing::error!(
-                        "a scheduler rejected this agent; leaving containers, images and volumes \
-                         untouched: {message}"
-                    );
+            Err(error) => {
+                // A cluster whose Raft log has lost entries is *on hold*, and wants the node's
+                // assignment in the next hello. Only then may a hello be that large, so a refusal
+                // for its size ends the attempts to send it.
+                let refusal = error.downcast_ref::<DiscoveryError>();
+                if refusal.is_some_and(DiscoveryError::is_too_large) {
+                    sends_assignment = false;
+                } else if refusal.is_some_and(DiscoveryError::is_on_hold) {
+                    sends_assignment = true;
                 }
-                Some(_) | None => tracing::debug!("failed to connect to the leader: {error:#}"),
-            },
+                log_failure_to_connect(&error, &mut logged_refusals);
+            }
         }
 
         discovery.back_off().await;
     }
 }
 
-/// Sends the node's hello to the leader, and starts a session. If the cluster `is_on_hold`, the
-/// hello includes the node's last assignment.
-async fn attach(
+async fn run_until_disconnected(mut session: Session) {
+    let reason = match session.run().await {
+        Ok(()) => anyhow::anyhow!("the scheduler closed the session"),
+        Err(error) => error,
+    };
+    tracing::warn!("disconnected from the leader: {reason:#}");
+}
+
+async fn wait_for_healthy_disk(mut failures: watch::Receiver<Option<ProbeFailures>>) {
+    let is_disk_healthy = |failures: &Option<ProbeFailures>| {
+        failures.as_ref().is_none_or(|failures| !failures.contains_key(&NodeProbe::Disk))
+    };
+    // The wait can't fail, because the probes run as long as the agent.
+    let _ = failures.wait_for(is_disk_healthy).await;
+}
+
+/// Logs a permanent refusal as an error, but only once. Other failures are routine.
+fn log_failure_to_connect(error: &anyhow::Error, logged_refusals: &mut BTreeSet<String>) {
+    if let Some(message) = error.downcast_ref().and_then(DiscoveryError::permanent_refusal)
+        && !logged_refusals.contains(&message)
+    {
+        tracing::error!(
+            "a scheduler rejected this agent; leaving containers, images and volumes untouched: \
+             {message}"
+        );
+        logged_refusals.insert(message);
+    } else {
+        tracing::debug!("failed to connect to the leader: {error:#}");
+    }
+}
+
+/// Sends the node's hello to the leader, and starts a session. With `sends_assignment`, the hello
+/// includes the node's last assignment.
+async fn open_session(
     agent: &SessionContext,
     discovery: &mut LeaderDiscovery,
     mut sources: ReportSources,
-    is_on_hold: bool,
+    sends_assignment: bool,
 ) -> Result<Session> {
     // The hello lists the shared paths that are mounted now. Any later change ends the session.
     sources.shares.mark_unchanged();
-    let hello = Hello::new(agent.machine.config.name.clone(), agent.machine.current_info());
-    let volumes = agent.machine.blocking(stored_volumes).await;
-    // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk
-    // can still connect and be drained.
-    let volumes = volumes.unwrap_or_else(|error| {
-        agent.node.warn(
-            None,
-            "VolumesUnreadable",
-            format!("failed to list this node's volumes: {error:#}"),
-        );
-        BTreeMap::new()
-    });
-
-    let describe_volume = |image: &Metadata| {
-        let modified_ms =
-            image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000);
-        StoredVolume {
-            size_bytes: image.len(),
-            modified_ms: u64::try_from(modified_ms).unwrap_or(0),
-        }
+    let info = agent.machine.current_info();
+    let volumes = list_volumes(agent).await;
+    let assignment = if sends_assignment { Some(last_assignment(agent).await) } else { None };
+    let hello = Hello {
+        seen: agent.node.assignment().position,
+        volumes,
+        assignment,
+        ..Hello::new(agent.machine.config.name.clone(), info)
     };
-    let volumes = volumes.into_iter().map(|(dir, image)| (dir, describe_volume(&image))).collect();
 
-    let assignment = if is_on_hold { Some(last_assignment(agent).await) } else { None };
-    let hello = Hello { seen: agent.node.assignment().position, volumes, assignment, ..hello };
     let LeaderSession { scheduler, sender, receiver } =
         discovery.attach(hello, WELCOME_TIMEOUT).await?;
     let session = Session::start(agent.clone(), sender, receiver, sources).await?;
     tracing::info!(scheduler, "connected to the leader");
 
     Ok(session)
+}
+
+/// Lists the volumes on this node's disk, or none if that fails. The list only adds volumes to the
+/// Raft log, so omitting it is safe, and a node with a bad disk can still connect and be drained.
+async fn list_volumes(agent: &SessionContext) -> BTreeMap<VolumeDir, StoredVolume> {
+    match agent.machine.blocking(stored_volumes).await {
+        Ok(images) => {
+            images.into_iter().map(|(dir, image)| (dir, describe_volume(&image))).collect()
+        }
+        Err(error) => {
+            let message = format!("failed to list this node's volumes: {error:#}");
+            agent.node.warn(None, "VolumesUnreadable", message);
+            BTreeMap::new()
+        }
+    }
+}
+
+fn describe_volume(image: &Metadata) -> StoredVolume {
+    let modified_ms =
+        image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000);
+    StoredVolume { size_bytes: image.len(), modified_ms: u64::try_from(modified_ms).unwrap_or(0) }
 }
 
 /// Returns the last assignment that the node has accepted, also if it has rebooted since.
@@ -177,6 +197,14 @@ struct Sent {
     checkpoints: Option<BTreeMap<CheckpointName, String>>,
     discarded_volumes: BTreeSet<VolumeDir>,
     replicas: BTreeMap<VolumeDir, ReplicationOutcome>,
+    has_usage_histories: bool,
+}
+
+/// Whether the leader should confirm a report of the catalog that this node has applied.
+#[derive(PartialEq, Eq)]
+enum Confirmation {
+    Wanted,
+    Unneeded,
 }
 
 impl Session {
@@ -199,7 +227,9 @@ impl Session {
         // already checked that, but this node's containers are at stake.
         let position =
             welcome.position.context("scheduler's welcome message has no Raft log position")?;
-        agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
+        if let Some(seen) = agent.node.assignment().position {
+            position.check_follows(&seen)?;
+        }
 
         let place = NodeAddressing { cidr: welcome.cluster_cidr, overlay_ip: welcome.overlay_ip };
         agent.contact.welcome(welcome.lease_ms);
@@ -224,21 +254,13 @@ impl Session {
         let mut heartbeat_tick = interval(self.heartbeat);
         let mut progress_tick = interval(PROGRESS_INTERVAL);
         progress_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The leader may be new, so everything is reported once at the start.
-        self.sources.reports.mark_changed();
-        self.sources.images.mark_changed();
-        self.sources.checkpoints.mark_changed();
-        self.sources.discarded_volumes.mark_changed();
-        self.sources.replicated_volumes.mark_changed();
-        self.sources.disk_pressure.mark_changed();
-        self.sources.failures.mark_changed();
-
         let mut usage = self.sources.usage.subscribe();
-        let mut has_sent_histories = false;
-        usage.mark_changed();
-
         let mut applied_catalog = self.agent.deregistration.applied.subscribe();
         let mut confirmation_requests = self.agent.deregistration.requests.subscribe();
+
+        // The leader may be new, so everything is reported once at the start.
+        self.mark_sources_changed();
+        usage.mark_changed();
         applied_catalog.mark_changed();
 
         loop {
@@ -250,26 +272,9 @@ impl Session {
                     None => return Ok(()),
                 },
                 _ = heartbeat_tick.tick() => self.send_heartbeat().await?,
-                _ = progress_tick.tick() => {
-                    let reports = self.sources.reports.borrow().clone();
-                    self.report_status(reports).await?;
-                    self.report_progress().await?;
-                    self.report(Report {
-                        warnings: self.agent.node.take_warnings(),
-                        ..Report::default()
-                    })
-                    .await?;
-                }
-                reports = changed(&mut self.sources.reports) => {
-                    let reports = reports?;
-                    // Minor changes wait for the next progress tick, to share a Raft log entry.
-                    if !reports
-                        .since(&self.sent.reports)
-                        .can_wait(&self.sent.reports, &self.assignment)
-                    {
-                        self.report_status(reports).await?;
-                    }
-                }
+                _ = progress_tick.tick() => self.send_periodic_reports().await?,
+                value = changed(&mut self.sources.reports) =>
+                    self.report_status_if_urgent(value?).await?,
                 value = changed(&mut self.sources.images) => self.report_images(value?).await?,
                 value = changed(&mut self.sources.checkpoints) =>
                     self.report_checkpoints(value?).await?,
@@ -278,22 +283,48 @@ impl Session {
                 value = changed(&mut self.sources.replicated_volumes) =>
                     self.report_replicas(value?).await?,
                 value = changed(&mut self.sources.failures) => self.report_failures(value?).await?,
+                value = changed(&mut self.sources.disk_pressure) => {
+                    // `report` would skip this if it equals an empty report.
+                    let report = Report { disk_pressure: value?, ..Report::default() };
+                    self.send(AgentMessage::Report(report)).await?;
+                }
+                _ = usage.changed() => self.report_usage().await?,
+                _ = applied_catalog.changed() => self.report_catalog(Confirmation::Unneeded).await?,
+                _ = confirmation_requests.changed() =>
+                    self.report_catalog(Confirmation::Wanted).await?,
                 // Only a new session's hello can tell the leader of this.
                 _ = self.sources.shares.changed() =>
                     bail!("a shared path was mounted or unmounted"),
-                _ = applied_catalog.changed() => self.report_catalog(false).await?,
-                _ = confirmation_requests.changed() => self.report_catalog(true).await?,
-                _ = usage.changed() =>
-                    has_sent_histories |= self.report_usage(has_sent_histories).await?,
-                value = changed(&mut self.sources.disk_pressure) => {
-                    self.send(AgentMessage::Report(Report {
-                        disk_pressure: value?,
-                        ..Report::default()
-                    }))
-                    .await?;
-                }
             }
         }
+    }
+
+    fn mark_sources_changed(&mut self) {
+        self.sources.reports.mark_changed();
+        self.sources.images.mark_changed();
+        self.sources.checkpoints.mark_changed();
+        self.sources.discarded_volumes.mark_changed();
+        self.sources.replicated_volumes.mark_changed();
+        self.sources.disk_pressure.mark_changed();
+        self.sources.failures.mark_changed();
+    }
+
+    /// Reports the status changes that have waited, the transfers' progress, and new warnings.
+    async fn send_periodic_reports(&mut self) -> Result<()> {
+        let reports = self.sources.reports.borrow().clone();
+        self.report_status(reports).await?;
+        self.report_progress().await?;
+
+        let warnings = self.agent.node.take_warnings();
+        self.report(Report { warnings, ..Report::default() }).await
+    }
+
+    /// Minor changes wait for the next periodic report, to share a Raft log entry.
+    async fn report_status_if_urgent(&mut self, reports: Arc<StatusReports>) -> Result<()> {
+        if reports.since(&self.sent.reports).can_wait(&self.sent.reports, &self.assignment) {
+            return Ok(());
+        }
+        self.report_status(reports).await
     }
 
     async fn handle_message(&mut self, message: SchedulerMessage) -> Result<()> {
@@ -301,41 +332,48 @@ impl Session {
             SchedulerMessage::Welcome(_) => bail!("scheduler sent a duplicate welcome message"),
             SchedulerMessage::Full(full) => {
                 self.assignment = full;
-                self.forward_assignment(true).await?;
+                self.forward_assignment().await;
+                self.acknowledge_peers().await?;
             }
             SchedulerMessage::Diff(diff) => {
                 let changes_peers = !diff.peers.is_empty();
                 self.assignment.apply(diff)?;
-                self.forward_assignment(changes_peers).await?;
+                self.forward_assignment().await;
+                if changes_peers {
+                    self.acknowledge_peers().await?;
+                }
             }
             SchedulerMessage::Histories(histories) => {
-                usage::adopt(&self.sources.usage, histories.import(unix_ms()))
+                usage::adopt_histories(&self.sources.usage, histories.import(unix_ms()))
             }
-            SchedulerMessage::Renewal(renewal) => self.renew(&renewal)?,
+            SchedulerMessage::Renewal(renewal) => self.renew_certificate(&renewal)?,
             SchedulerMessage::CatalogConfirmed(index) => {
                 publish(&self.agent.deregistration.confirmed, index)
             }
             // Generation zero means that this session's full assignment hasn't arrived yet.
             // Renewing the lease would thaw fenced containers that it may no longer list.
             SchedulerMessage::HeartbeatAck(_) if self.assignment.generation == 0 => {}
-            SchedulerMessage::HeartbeatAck(ack) => {
-                // An acknowledgment also settles all earlier heartbeats. The lease counts from when
-                // the acknowledged one was sent.
-                let still_pending = self.pending_heartbeats.split_off(&(ack.sequence + 1));
-                let answered = std::mem::replace(&mut self.pending_heartbeats, still_pending);
-                if let Some(sent_ms) = answered.get(&ack.sequence) {
-                    self.agent.contact.acknowledge(*sent_ms);
-                    self.agent.node.send(NodeMessage::LeaseRenewed).await;
-                }
-            }
+            SchedulerMessage::HeartbeatAck(ack) => self.renew_lease(ack.sequence).await,
         }
 
         Ok(())
     }
 
+    /// Handles the acknowledgment of heartbeat `sequence`, which also settles all earlier ones. The
+    /// lease counts from when the acknowledged one was sent.
+    async fn renew_lease(&mut self, sequence: u64) {
+        let sent_ms = self.pending_heartbeats.get(&sequence).copied();
+        self.pending_heartbeats.retain(|pending, _| *pending > sequence);
+
+        if let Some(sent_ms) = sent_ms {
+            self.agent.contact.acknowledge(sent_ms);
+            self.agent.node.send(NodeMessage::LeaseRenewed).await;
+        }
+    }
+
     /// Applies a renewal at once, and saves it in the background, so that a slow disk delays no
     /// heartbeat.
-    fn renew(&self, renewal: &Renewal) -> Result<()> {
+    fn renew_certificate(&self, renewal: &Renewal) -> Result<()> {
         let SessionContext { machine, node, .. } = self.agent.clone();
         machine.credentials.renew(renewal).context("failed to renew the node's certificate")?;
         tokio::task::spawn_blocking(move || {
@@ -352,22 +390,20 @@ impl Session {
         Ok(())
     }
 
-    /// Passes a new assignment (this node's desired state) to the node actor. If it adds peer
-    /// nodes, acknowledges it with an immediate heartbeat. A node extends its own lease by querying
-    /// its peers, so the leader must know which peers it has to tell when the lease would expire in
-    /// a partition.
-    async fn forward_assignment(&mut self, meets_peers: bool) -> Result<()> {
-        let generation = self.assignment.generation;
+    /// Passes a new assignment (this node's desired state) to the node actor.
+    async fn forward_assignment(&mut self) {
         self.agent.node.send(NodeMessage::Assigned(Arc::new(self.assignment.clone()))).await;
         self.sources.checkpoints.mark_changed();
+    }
 
-        if meets_peers {
-            let mut accepted = self.agent.node.watch_assignment();
-            accepted.wait_for(|accepted| accepted.generation >= generation).await?;
-            self.send_heartbeat().await?;
-        }
-
-        Ok(())
+    /// Acknowledges an assignment that may add peer nodes with a heartbeat, as soon as the node
+    /// actor has accepted it. A node extends its own lease by querying its peers, so the leader
+    /// must know which peers it has to tell when the lease would expire in a partition.
+    async fn acknowledge_peers(&mut self) -> Result<()> {
+        let generation = self.assignment.generation;
+        let mut accepted = self.agent.node.watch_assignment();
+        accepted.wait_for(|accepted| accepted.generation >= generation).await?;
+        self.send_heartbeat().await
     }
 
     /// Sends a heartbeat to the leader. Fails if an earlier heartbeat has gone unacknowledged for a
@@ -380,7 +416,8 @@ impl Session {
             .values()
             .next()
             .map_or(0, |sent_ms| now_ms.saturating_sub(*sent_ms));
-        if Duration::from_millis(oldest_wait_ms) > (self.lease / 3).max(self.heartbeat * 2) {
+        let wait_limit = (self.lease / 3).max(self.heartbeat * 2);
+        if Duration::from_millis(oldest_wait_ms) > wait_limit {
             bail!("scheduler has not acknowledged a heartbeat for {oldest_wait_ms} ms");
         }
 
@@ -397,7 +434,8 @@ impl Session {
         .await
     }
 
-    async fn report_catalog(&self, wants_confirmation: bool) -> Result<()> {
+    async fn report_catalog(&self, confirmation: Confirmation) -> Result<()> {
+        let wants_confirmation = confirmation == Confirmation::Wanted;
         let index = *self.agent.deregistration.applied.borrow();
         self.send(AgentMessage::CatalogApplied(CatalogApplied { index, wants_confirmation })).await
     }
@@ -469,15 +507,19 @@ impl Session {
         self.report(Report { replicas, ..Report::default() }).await
     }
 
-    /// Reports resource usage and returns whether anything was sent. A session's first report
-    /// includes the full histories, because the leader may be new.
-    async fn report_usage(&self, has_sent_histories: bool) -> Result<bool> {
+    /// Reports resource usage, once there is any. A session's first report includes the full
+    /// histories, because the leader may be new.
+    async fn report_usage(&mut self) -> Result<()> {
         let report = match &*self.sources.usage.borrow() {
-            histories if histories.other.is_none() => return Ok(false),
-            histories if has_sent_histories => UsageReport::without_histories(histories.last()),
+            histories if histories.other.is_none() => return Ok(()),
+            histories if self.sent.has_usage_histories => {
+                UsageReport::without_histories(histories.last())
+            }
             histories => UsageReport::with_histories(histories),
         };
-        self.send(AgentMessage::Usage(report)).await.map(|()| true)
+        self.send(AgentMessage::Usage(report)).await?;
+        self.sent.has_usage_histories = true;
+        Ok(())
     }
 
     /// Reports the transfer progress of ongoing migrations, if any.

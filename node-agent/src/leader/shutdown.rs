@@ -40,7 +40,8 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
     let mut last_message = String::new();
 
     while started.elapsed() < limit {
-        match ask(&credentials, &schedulers, limit - started.elapsed().min(limit)).await {
+        let time_left = limit.saturating_sub(started.elapsed());
+        match request_drain(&credentials, &schedulers, time_left).await {
             Ok(DrainSelfResponse { ended, message }) => {
                 if message != last_message {
                     tracing::info!("{message}");
@@ -55,6 +56,7 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
             Err(error) if last_answer_at.elapsed() >= OUTAGE_TIMEOUT => {
                 bail!("failed to drain the node: {error:#}")
             }
+            // The schedulers may yet come back.
             Err(_) => {}
         }
 
@@ -64,7 +66,8 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
     bail!("the node wasn't drained within {}: {last_message}", humantime::format_duration(limit))
 }
 
-async fn ask(
+/// Asks all schedulers at once to drain this node `within` a time, and returns the first answer.
+async fn request_drain(
     credentials: &Credentials,
     schedulers: &[SocketAddr],
     within: Duration,

@@ -21,7 +21,7 @@ use dray_runtime::{
 };
 
 use super::Lifecycle;
-use super::sandbox::{confine, id_map, resolve_seed_paths};
+use super::sandbox::{add_sandbox, id_map, resolve_seed_paths};
 use crate::instance::{
     InstanceContainer, VolumeContents, cpu_shares, fill_volumes, first_generation, open_volumes,
     runtime_id, writable_dir,
@@ -59,7 +59,7 @@ pub(super) async fn bundle(
         secrets: lifecycle.secrets.clone(),
         fetched,
     };
-    lifecycle.run_tracked(id, move |machine| build(machine, inputs)).await
+    lifecycle.run_tracked(id, move |machine| build_blocking(machine, inputs)).await
 }
 
 /// What the blocking part of [`bundle`] needs.
@@ -76,12 +76,13 @@ struct BundleInputs {
 
 /// Does the blocking part of [`bundle`]. Besides describing the container, this opens its volumes
 /// and provides its secrets.
-fn build(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
+fn build_blocking(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     let BundleInputs { member, task, layers, contents, root_id, secrets, fetched } = inputs;
     let id = &member.instance;
     let container = task.template.container();
 
     let image = image_config(machine, task.image.as_ref())?;
+    // An image without a `USER` has an empty one.
     let user = match &container.user {
         Some(user) => Some(user.clone()),
         None if image.user.is_empty() => None,
@@ -91,15 +92,16 @@ fn build(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     let mut mounts = open_volumes(machine, id, &task, contents)?;
     mounts.extend(host_directories(machine, container)?);
     // Mount secret and config files last, because they may be located inside the other mounts.
-    let provided = secrets.provide(&fetched)?;
-    mounts.extend(provided.mounts);
+    let provided_secrets = secrets.provide(&fetched)?;
+    mounts.extend(provided_secrets.mounts);
 
-    let limits = limits(container.resources, machine.cpu_limit_millis());
-    let oom_score_adj =
-        Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
-
-    let mut spec_overrides =
-        SpecOverrides { mounts, limits, oom_score_adj, ..overrides(container, &image, id) };
+    let node_memory_bytes = machine.about.capacity.memory_bytes;
+    let mut spec_overrides = SpecOverrides {
+        mounts,
+        limits: limits(container.resources, machine.cpu_limit_millis()),
+        oom_score_adj: Some(oom_score_adj(container.resources, node_memory_bytes)),
+        ..merge_with_image(container, &image, id)
+    };
     super::cpu_baseline::add_switches(
         &mut spec_overrides.env,
         task.template.cpu_baseline.unwrap_or_default(),
@@ -112,12 +114,15 @@ fn build(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     if contents == VolumeContents::Local {
         fill_volumes(machine, id, container, image_files)?;
     }
-    // The image's configuration is left empty, because `overrides` has already merged it.
-    let spec = build_spec(&Default::default(), &confine(spec_overrides, container, image_files))?;
+
+    let spec_overrides = add_sandbox(spec_overrides, container, image_files);
+    // The image's configuration is left empty, because it has already been merged.
+    let spec = build_spec(&Default::default(), &spec_overrides)?;
     let idmap = Some(id_map(root_id, user.as_deref(), image_files)?);
 
-    let seeds = seeds(id, task.ip, machine.network()?.spec().resolver, container);
-    let mut files = resolve_seed_paths(seeds, image_files);
+    // These files are written into the container's root before it starts.
+    let etc_files = etc_files(id, task.ip, machine.network()?.spec().resolver, container);
+    let mut files = resolve_seed_paths(etc_files, image_files);
     files.push(first_generation()?);
     files.extend(init_binary);
 
@@ -143,7 +148,7 @@ fn build(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
         journal: machine.config.journald.then(|| journal_fields(id, container)),
         link: Some(host_end_name(&id.to_string())),
         files,
-        secret_env: provided.env,
+        secret_env: provided_secrets.env,
         instance,
     })
 }
@@ -244,7 +249,7 @@ pub(super) fn stop_signal(machine: &Machine, image: Option<&ImageAssignment>) ->
 }
 
 /// Merges a container's command, environment and working directory with its image's defaults.
-pub(super) fn overrides(
+pub(super) fn merge_with_image(
     container: &Container,
     image: &ImageConfig,
     id: &InstanceId,
@@ -252,23 +257,26 @@ pub(super) fn overrides(
     // As in Kubernetes, `command` replaces the image's entrypoint and discards its arguments.
     let has_command = !container.command.is_empty();
     let entrypoint = if has_command { &container.command } else { &image.entrypoint };
-    let args = match (container.args.is_empty(), has_command) {
-        (false, _) => container.args.clone(),
-        (true, true) => Vec::new(),
-        (true, false) => image.command.clone(),
+    let args = if has_command || !container.args.is_empty() {
+        container.args.clone()
+    } else {
+        image.command.clone()
     };
 
-    let hostname = format!("HOSTNAME={}", host_name(container, id));
-    let terminal = container.tty.then(|| "TERM=xterm".to_owned());
-    let image_env = image.env.iter().map(|(name, value)| format!("{name}={value}"));
-    let container_env = container.env.iter().map(|var| format!("{}={}", var.name, var.value));
+    // Of several entries with one name, the last counts.
+    let mut env = vec![format!("HOSTNAME={}", host_name(container, id))];
+    if container.tty {
+        env.push("TERM=xterm".to_owned());
+    }
+    env.extend(image.env.iter().map(|(name, value)| format!("{name}={value}")));
+    env.extend(container.env.iter().map(|var| format!("{}={}", var.name, var.value)));
+
     let image_dir = Some(&image.working_dir).filter(|dir| !dir.is_empty());
 
     SpecOverrides {
         entrypoint: Some(entrypoint.clone()),
         args: Some(args),
-        // Of several entries with one name, the last counts.
-        env: [hostname].into_iter().chain(terminal).chain(image_env).chain(container_env).collect(),
+        env,
         cwd: container.working_dir.as_ref().or(image_dir).map(PathBuf::from),
         stdin: container.stdin,
         terminal: container.tty,
@@ -327,7 +335,7 @@ pub(super) fn limits(
 
 /// Generates `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`. They replace the image's files,
 /// but are skipped where a mount covers them.
-fn seeds(
+fn etc_files(
     id: &InstanceId,
     ip: Ipv4Addr,
     resolver: Ipv4Addr,
@@ -341,24 +349,25 @@ fn seeds(
 
     // In `/etc/hosts`, the first name is the canonical one. Unless the container sets a hostname,
     // that is the task's full name, which other namespaces can resolve too.
-    let mut names: Vec<String> =
+    let mut host_names: Vec<String> =
         container.hostname.iter().cloned().chain([id.task.to_string(), id.task.short()]).collect();
-    names.dedup();
+    host_names.dedup();
+    let hosts_line = format!("{ip}\t{}", host_names.join(" "));
 
-    let name = host_name(container, id);
-    let names = names.join(" ");
     let file = |path: &str, content: String| SeedFile {
         path: path.into(),
         content: SeedContent::Text(content),
     };
 
     let mut seeds = vec![
-        file("/etc/hostname", format!("{name}\n")),
-        file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{names}\n")),
+        file("/etc/hostname", format!("{}\n", host_name(container, id))),
+        file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{hosts_line}\n")),
         // DNS is down for a second or two while the agent restarts. musl treats the timeout as the
         // total for all attempts.
         file("/etc/resolv.conf", format!("nameserver {resolver}\noptions timeout:4 attempts:4\n")),
     ];
+
+    // The container's own `files` are mounts too.
     seeds.retain(|seed| !container.files.iter().any(|file| seed.path.starts_with(&file.path)));
 
     seeds
@@ -397,7 +406,7 @@ mod tests {
         for (mut value, entrypoint, args) in table {
             value["name"] = "main".into();
             value["image"] = "redis:7".into();
-            let made = overrides(&container(value), &image(), &id);
+            let made = merge_with_image(&container(value), &image(), &id);
             assert_eq!(
                 (made.entrypoint.unwrap(), made.args.unwrap()),
                 (

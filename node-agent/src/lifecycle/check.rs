@@ -18,8 +18,8 @@ use dray_runtime::{
 };
 use rustix::process::{Resource, getrlimit};
 
-use super::bundle::overrides;
-use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, real_mount_point, used_ids};
+use super::bundle::merge_with_image;
+use super::sandbox::{RUNTIME_MOUNTS, accounts, add_sandbox, id_map, real_mount_point, used_ids};
 use crate::machine::Machine;
 
 /// How much of a script the kernel reads to find its interpreter (execve(2)).
@@ -56,61 +56,85 @@ fn check_files(
     image: &ImageConfig,
     files: ImageFiles<'_>,
 ) -> Result<CheckContainerResponse> {
-    // Build the process as a real start would. No check depends on the instance ID.
-    let mut spec_overrides =
-        confine(overrides(container, image, &"any-0@1".parse()?), container, files);
-    // Mounts are checked below, each with its field.
-    spec_overrides.mounts.clear();
-    let process = build_spec(&Default::default(), &spec_overrides)?
-        .process()
-        .clone()
-        .context("OCI spec has no process")?;
+    let process = predict_process(container, image, files)?;
     let root = RootView::new(container, files);
-
     let user = container.user.as_ref().unwrap_or(&image.user);
-    let mapped_ids = id_map(0, Some(user), files)?;
+    // Which IDs are mapped doesn't depend on the host's range.
+    let any_host_base = 0;
+    let mapped_ids = id_map(any_host_base, Some(user), files)?;
+
+    let mut violations = Vec::new();
+    let mut reject = |field: &str, problem: String| {
+        violations.push(FieldViolation { field: field.to_owned(), problem });
+    };
+
     // A `PATH` that comes from an outside source has no value yet, so the command can't be looked
     // up.
     let is_path_known =
         !container.env.iter().any(|variable| variable.name == "PATH" && variable.source.is_some());
-
-    let command_problem = if is_path_known { root.command_problem(&process) } else { None };
-    let mut problems = vec![
-        ("command".to_owned(), command_problem),
-        ("user".to_owned(), root.user_problem(user, mapped_ids)?),
-        (
-            "workingDir".to_owned(),
-            root.resolve(process.cwd()).and_then(|dir| file_in_the_way(files, &dir)),
-        ),
-    ];
+    if is_path_known && let Some(problem) = root.command_problem(&process) {
+        reject("command", problem);
+    }
+    if let Some(problem) = root.user_problem(user, mapped_ids)? {
+        reject("user", problem);
+    }
+    if let Some(dir) = root.resolve_in_image(process.cwd())
+        && let Some(problem) = file_in_the_way(files, &dir)
+    {
+        reject("workingDir", problem);
+    }
 
     let mounted: Vec<PathBuf> = mounted_directories(container).map(|(_, dir)| dir.into()).collect();
     for (field, dir) in mounted_directories(container) {
-        problems.push((field, root.mount_problem(dir.as_ref(), &mounted)));
+        if let Some(problem) = root.mount_problem(dir.as_ref(), &mounted) {
+            reject(&field, problem);
+        }
     }
-    let violations = problems
-        .into_iter()
-        .filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }))
-        .collect();
 
     let mut warnings = Vec::new();
-    // `u32::MAX` is `(uid_t) -1`, which stands for no ID and can never be mapped.
-    let unmapped =
-        used_ids(Some(user), files)?.into_iter().find(|id| !mapped_ids.has(*id) && *id != u32::MAX);
-    if let Some(id) = unmapped {
-        let message = unmapped_id_message(id);
-        warnings.push(format!("{message}; files with that ID will be owned by nobody"));
-    }
+    warnings.extend(unmapped_id_warning(user, mapped_ids, files)?);
     warnings.extend(image_warnings(image, &root));
 
     Ok(CheckContainerResponse { violations, warnings })
+}
+
+/// Builds the container's process as a real start would.
+fn predict_process(
+    container: &Container,
+    image: &ImageConfig,
+    files: ImageFiles<'_>,
+) -> Result<ProcessSpec> {
+    // No check depends on the instance ID.
+    let merged = merge_with_image(container, image, &"any-0@1".parse()?);
+    let mut spec_overrides = add_sandbox(merged, container, files);
+    // Mounts are checked separately, each with its field.
+    spec_overrides.mounts.clear();
+
+    let spec = build_spec(&Default::default(), &spec_overrides)?;
+    spec.process().clone().context("OCI spec has no process")
+}
+
+/// Warns of the first ID that the container uses, but that its user namespace can't map.
+fn unmapped_id_warning(
+    user: &str,
+    mapped_ids: IdMap,
+    files: ImageFiles<'_>,
+) -> Result<Option<String>> {
+    // `u32::MAX` is `(uid_t) -1`, which stands for no ID and can never be mapped.
+    let is_unmapped = |id: &u32| !mapped_ids.has(*id) && *id != u32::MAX;
+    let unmapped = used_ids(Some(user), files)?.into_iter().find(is_unmapped);
+
+    Ok(unmapped.map(|id| {
+        format!("{}; files with that ID will be owned by nobody", unmapped_id_message(id))
+    }))
 }
 
 /// Warns of the image's settings that won't have their usual effect.
 fn image_warnings(image: &ImageConfig, root: &RootView<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
     for dir in image.volumes.iter().take(MAX_CHECKED_VOLUMES) {
-        if root.resolve(dir.as_ref()).is_some() {
+        let lacks_mount = root.resolve_in_image(dir.as_ref()).is_some();
+        if lacks_mount {
             warnings.push(format!(
                 "the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount \
                  a volume or a tmpfs there"
@@ -161,7 +185,7 @@ impl<'a> RootView<'a> {
 
     /// Resolves a path through the container image's symlinks. Returns `None` if the path leads
     /// into a mount.
-    fn resolve(&self, path: &Path) -> Option<PathBuf> {
+    fn resolve_in_image(&self, path: &Path) -> Option<PathBuf> {
         Some(self.files.resolve(path, &self.covered))
             .filter(|real| !self.covered.iter().any(|dir| real.starts_with(dir)))
     }
@@ -169,42 +193,36 @@ impl<'a> RootView<'a> {
     /// Looks the process's command up as `execvp` would, and returns why it can't run. `None` means
     /// that it can, or that this can't be predicted.
     fn command_problem(&self, process: &ProcessSpec) -> Option<String> {
-        let Some(name) = process.args().iter().flatten().next().filter(|name| !name.is_empty())
-        else {
+        let name = process.args().iter().flatten().next();
+        let Some(name) = name.filter(|name| !name.is_empty()) else {
             return Some(
                 "no command specified, and the image has no default: set `command`".into(),
             );
         };
 
-        // This is the result unless a candidate exists.
-        let mut problem = format!(
-            "command not found in image: {name}; {}",
-            match name.contains(' ') {
-                true => "write each argument as a separate list item, or use [sh, -c, \"...\"]",
-                false => "specify the path of an executable in the image",
+        let env = process.env().as_deref().unwrap_or_default();
+        let mut has_non_executable = false;
+        for candidate in command_candidates(name, env, process.cwd()) {
+            // A candidate inside a mount may exist, so no problem is certain.
+            let path = self.resolve_in_image(&candidate)?;
+            let Some(found) = self.files.metadata(&path) else { continue };
+            if found.is_file() && found.mode() & 0o111 != 0 {
+                return self.executable_problem(&path, process);
             }
-        );
-
-        for candidate in
-            command_candidates(name, process.env().as_deref().unwrap_or_default(), process.cwd())
-        {
-            // A candidate inside a mount may exist, so nothing is certain.
-            let path = self.resolve(&candidate)?;
-            match self.files.metadata(&path) {
-                Some(found) if found.is_file() && found.mode() & 0o111 != 0 => {
-                    return self.executable_problem(&path, process);
-                }
-                Some(_) => {
-                    problem = format!(
-                        "command is not executable in image: {name}; it must be a file with mode \
-                         +x"
-                    )
-                }
-                None => {}
-            }
+            has_non_executable = true;
         }
 
-        Some(problem)
+        if has_non_executable {
+            return Some(format!(
+                "command is not executable in image: {name}; it must be a file with mode +x"
+            ));
+        }
+        let advice = if name.contains(' ') {
+            "write each argument as a separate list item, or use [sh, -c, \"...\"]"
+        } else {
+            "specify the path of an executable in the image"
+        };
+        Some(format!("command not found in image: {name}; {advice}"))
     }
 
     /// Returns why the executable file at `path` would still fail to run as the container's
@@ -232,28 +250,34 @@ impl<'a> RootView<'a> {
             ));
         }
 
-        // A script needs its interpreter.
+        self.interpreter_problem(path, process)
+    }
+
+    /// Returns a problem if `path` is a script whose interpreter is certainly missing. `None` also
+    /// means that the file can't be read, is no script, or has its interpreter inside a mount.
+    fn interpreter_problem(&self, path: &Path, process: &ProcessSpec) -> Option<String> {
         let head = self.files.head(path, SCRIPT_HEAD_BYTES).ok()?;
         let interpreter = interpreter(&head)?;
-        let is_interpreter_missing =
-            self.files.metadata(&self.resolve(&process.cwd().join(interpreter))?).is_none();
+        let interpreter_path = self.resolve_in_image(&process.cwd().join(interpreter))?;
+        if self.files.metadata(&interpreter_path).is_some() {
+            return None;
+        }
 
         let advice = if interpreter.ends_with('\r') {
             "save the script with Unix line endings"
         } else {
             "change the `#!` line"
         };
-
-        is_interpreter_missing.then(|| {
-            format!(
-                "the interpreter {interpreter:?} of {} is not in the image: {advice}",
-                path.display()
-            )
-        })
+        Some(format!(
+            "the interpreter {interpreter:?} of {} is not in the image: {advice}",
+            path.display()
+        ))
     }
 
     fn user_problem(&self, user: &str, ids: IdMap) -> Result<Option<String>> {
-        if ["/etc/passwd", "/etc/group"].iter().any(|list| self.resolve(list.as_ref()).is_none()) {
+        // The accounts are unknown if a mount covers the image's lists.
+        let is_mounted = |path: &str| self.resolve_in_image(Path::new(path)).is_none();
+        if is_mounted("/etc/passwd") || is_mounted("/etc/group") {
             return Ok(None);
         }
 
@@ -278,7 +302,8 @@ impl<'a> RootView<'a> {
             ));
         }
 
-        self.resolve(dir.parent()?)?;
+        // The image's files don't matter to a mount point inside another mount.
+        self.resolve_in_image(dir.parent()?)?;
         file_in_the_way(self.files, dir)
     }
 }

@@ -48,7 +48,9 @@ pub(super) async fn record_if_complete(
     };
 
     let sidecar = member.clone();
-    lifecycle.run_tracked(&member.instance, move |machine| record(machine, &sidecar, &spec)).await
+    lifecycle
+        .run_tracked(&member.instance, move |machine| record_completion(machine, &sidecar, &spec))
+        .await
 }
 
 /// Notes that the agent is about to stop a sidecar, so that its exit isn't taken for a completion.
@@ -65,7 +67,14 @@ pub(super) fn note_stop(machine: &Machine, member: &InstanceContainer) {
     }
 }
 
-fn record(machine: &Machine, member: &InstanceContainer, spec: &Container) -> Result<bool> {
+/// Does the blocking part of [`record_if_complete`]. Returns whether the task continues without the
+/// sidecar.
+fn record_completion(
+    machine: &Machine,
+    member: &InstanceContainer,
+    spec: &Container,
+) -> Result<bool> {
+    // The exit is recorded already. The task continues without the sidecar unless it is to restart.
     if let Some(finished) = member.finished(machine) {
         return Ok(finished.restart.is_none());
     }
@@ -76,6 +85,9 @@ fn record(machine: &Machine, member: &InstanceContainer, spec: &Container) -> Re
         return Ok(false);
     };
     let exit = model_exit(&exit);
+
+    // An exit that the agent has caused is no completion. `restarts_alone` marks a sidecar that it
+    // stops because its probe has failed.
     let was_stopped = stopped_file(machine, member).exists()
         || load_health(machine, member).is_some_and(|health| health.restarts_alone);
     if !completes(spec, &exit, was_stopped) {

@@ -12,7 +12,10 @@ use crate::machine::Machine;
 /// Returns a task's lease expiry in milliseconds since boot, or `None` if the task needs no lease
 /// because it never restarts on another node. If the lease has expired, waits briefly for a
 /// renewal.
-pub(crate) async fn lease(lifecycle: &Lifecycle, task: &TaskAssignment) -> Result<Option<u64>> {
+pub(crate) async fn wait_for_lease(
+    lifecycle: &Lifecycle,
+    task: &TaskAssignment,
+) -> Result<Option<u64>> {
     if !task.on_node_loss.is_leased() {
         return Ok(None);
     }

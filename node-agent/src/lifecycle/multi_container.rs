@@ -26,8 +26,8 @@ use tokio::sync::{broadcast, oneshot};
 use super::completion::record_if_complete;
 use super::plan::ContainerPlan;
 use super::run::{ContainerRun, recorded_state};
-use super::watch::{exit_info, listen};
-use super::{Lifecycle, lease, model_exit};
+use super::watch::{exit_info, spawn_watcher};
+use super::{Lifecycle, model_exit, wait_for_lease};
 use crate::handle::NodeMessage;
 use crate::instance::{
     InstanceContainer, active_containers, exit_cause, list_containers, live, record_exit_cause,
@@ -60,7 +60,7 @@ async fn start_one(
 ) -> Result<()> {
     let member = plan.member.clone();
     let is_init = plan.is_init;
-    let lease = lease(lifecycle, task).await?;
+    let lease = wait_for_lease(lifecycle, task).await?;
     let start = move |machine: &Machine| {
         let container = plan.create(machine)?;
         container.lease(lease)?;
@@ -71,7 +71,7 @@ async fn start_one(
 
     let (_, container_task) = InstanceContainer::named(&member.instance, task, &member.name)?;
     if is_init || task.template.is_dependency(&container_task.template.container().name) {
-        wait_for(lifecycle, member, &container, &container_task).await
+        wait_until_ready_or_done(lifecycle, member, &container, &container_task).await
     } else {
         Ok(())
     }
@@ -79,7 +79,7 @@ async fn start_one(
 
 /// Waits for an init container to exit, or for a sidecar that others depend on to become ready or
 /// complete. `container_task` is the task with its template reduced to this one container.
-async fn wait_for(
+async fn wait_until_ready_or_done(
     lifecycle: &Lifecycle,
     member: InstanceContainer,
     container: &Container,
@@ -90,8 +90,10 @@ async fn wait_for(
     lifecycle.node.send(NodeMessage::ContainersChanged(id.clone())).await;
 
     let (exit_sender, exited) = oneshot::channel();
-    listen(member.clone(), container, ContainerRun::current(lifecycle, &member)?, |_, info| {
-        drop(exit_sender.send(info))
+    let run = ContainerRun::current(lifecycle, &member)?;
+    spawn_watcher(member.clone(), container, run, |_, info| {
+        // Nobody waits for the exit once the sidecar has become ready.
+        let _ = exit_sender.send(info);
     })?;
 
     // A starting task can't migrate, so the probe needs no mutual exclusion with migrations.
@@ -103,28 +105,34 @@ async fn wait_for(
         info = exited => info?,
     };
 
+    // The container has exited, which is fine for a sidecar that has thereby completed.
     if record_if_complete(lifecycle, &member, container_task).await? {
         return Ok(());
     }
 
     let handle_exit = move |machine: &Machine| {
-        if exit.success() && is_init {
-            let finished = ExitedContainer { exit, restart: None, is_complete: false };
-            return member.record_finished(machine, &finished);
+        if !exit.success() {
+            let cause = ExitCause { container: member.name, exit, reason };
+            return fail_start(machine, &member.instance, cause);
         }
 
-        anyhow::ensure!(!exit.success(), "the sidecar exited before becoming ready");
-        // The container has failed, and so does the task. A cause that was recorded earlier wins,
-        // and the main container, which hasn't started yet, is killed.
-        let own_cause = ExitCause { container: member.name, exit, reason };
-        let cause = exit_cause(machine, &member.instance).unwrap_or(own_cause);
-        record_exit_cause(machine, &member.instance, &cause)?;
-        live(machine, &member.instance)?.0.kill_all()?;
-
-        Err(anyhow!(cause))
+        anyhow::ensure!(is_init, "the sidecar exited before becoming ready");
+        let finished = ExitedContainer { exit, restart: None, is_complete: false };
+        member.record_finished(machine, &finished)
     };
-
     lifecycle.run_tracked(&id, handle_exit).await
+}
+
+/// Ends a task whose init container or sidecar has failed during the start: records the cause, and
+/// kills the main container, which hasn't started yet. Always returns an error, normally the cause.
+fn fail_start(machine: &Machine, id: &InstanceId, cause: ExitCause) -> Result<()> {
+    // A cause that was recorded earlier wins.
+    let cause = exit_cause(machine, id).unwrap_or(cause);
+    record_exit_cause(machine, id, &cause)?;
+
+    let (main, _) = live(machine, id)?;
+    main.kill_all()?;
+    Err(anyhow!(cause))
 }
 
 /// Starts watching a task's unfinished sidecars and init containers for their exit.
@@ -160,7 +168,7 @@ pub(crate) fn watch_sidecar(
     container: &Container,
 ) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
     let run = ContainerRun::current(lifecycle, &member)?;
-    listen(member, container, run, ContainerRun::handle_sidecar_exit)
+    spawn_watcher(member, container, run, ContainerRun::handle_sidecar_exit)
 }
 
 /// Gracefully stops sidecars that outlived their main container, if their task is being stopped.
@@ -193,32 +201,35 @@ pub(crate) fn observe_containers(machine: &Machine, id: &InstanceId, instance: &
 
 /// Reads each container's status from its shim's state file. Empty for a single-container task.
 fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
-    let status = |member: InstanceContainer| {
-        let state = recorded_state(machine, &member);
-        // The state file is stale if the shim was killed.
-        let is_init_alive = |state: &ShimState| {
-            state.init.is_some_and(|init| matches!(ProcessHandle::open(init), Ok(Some(_))))
-        };
-        let running = state.as_ref().is_some_and(|state| {
-            matches!(state.phase, ContainerPhase::Running | ContainerPhase::Restoring)
-                && is_init_alive(state)
-        });
-        let ready = running
-            && load_health(machine, &member)
-                .is_some_and(|record| record.status == HealthStatus::Ready);
+    match list_containers(machine, id) {
+        Ok(members) if members.len() > 1 => {
+            members.into_iter().map(|member| container_status(machine, member)).collect()
+        }
+        Ok(_) | Err(_) => Vec::new(),
+    }
+}
 
-        // A main container that was killed because an init container failed has never run.
-        let has_run =
-            |state: &ShimState| state.started_at_ms.is_some() || exit_cause(machine, id).is_none();
-        let finished_exit = member.finished(machine).map(|finished| finished.exit);
-        let last_exit = finished_exit.or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
-        ContainerStatus { name: member.name, running, ready, last_exit }
+fn container_status(machine: &Machine, member: InstanceContainer) -> ContainerStatus {
+    let state = recorded_state(machine, &member);
+    let running = state.as_ref().is_some_and(is_running);
+    let ready = running
+        && load_health(machine, &member).is_some_and(|record| record.status == HealthStatus::Ready);
+
+    // A main container that was killed because an init container failed has never run.
+    let has_run = |state: &ShimState| {
+        state.started_at_ms.is_some() || exit_cause(machine, &member.instance).is_none()
+    };
+    let last_exit = match member.finished(machine) {
+        Some(finished) => Some(finished.exit),
+        None => state.filter(has_run).and_then(|state| state.exit).map(|exit| model_exit(&exit)),
     };
 
-    list_containers(machine, id)
-        .into_iter()
-        .filter(|members| members.len() > 1)
-        .flatten()
-        .map(status)
-        .collect()
+    ContainerStatus { name: member.name, running, ready, last_exit }
+}
+
+/// Also checks that the container's init is alive, because the state file is stale if the shim was
+/// killed.
+fn is_running(state: &ShimState) -> bool {
+    matches!(state.phase, ContainerPhase::Running | ContainerPhase::Restoring)
+        && state.init.is_some_and(|init| matches!(ProcessHandle::open(init), Ok(Some(_))))
 }

@@ -31,8 +31,12 @@ const MEASURE_BACKOFF_FACTOR: u32 = 4;
 const FAILED_LAYER: &str =
     "killed because writes outside its volumes were lost: the node's disk was full or has failed";
 
-/// Identifies one run of a container by its name and creation time.
-type RunId = (InstanceContainer, Option<u64>);
+/// Identifies one run of a container.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct RunId {
+    member: InstanceContainer,
+    created_at_ms: Option<u64>,
+}
 
 /// Enforces the node's disk, memory, process and CPU limits for the lifetime of the agent.
 pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
@@ -41,7 +45,7 @@ pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
     let mut last_usage = DiskUsage { free_bytes: 0, written_bytes: [].into() };
     loop {
         let started = Instant::now();
-        match enforce(&lifecycle, rules, &last_usage).await {
+        match enforce_once(&lifecycle, rules, &last_usage).await {
             Ok(usage) => last_usage = usage,
             Err(error) => tracing::warn!("failed to measure container disk usage: {error:#}"),
         }
@@ -61,10 +65,10 @@ pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
     }
 }
 
-/// Measures the containers' disk usage, and evicts those that fill the disk or have lost writes.
-/// Returns the usage, in which the evicted containers' space counts as free. `before` is the result
-/// of the previous call.
-async fn enforce(
+/// Sets the parent cgroup's limits, measures the containers' disk usage, and evicts those that fill
+/// the disk or have lost writes. Returns the usage, in which the evicted containers' space counts
+/// as free. `before` is the result of the previous call.
+async fn enforce_once(
     lifecycle: &Lifecycle,
     rules: DiskLimits,
     before: &DiskUsage<RunId>,
@@ -74,23 +78,25 @@ async fn enforce(
         limit_parent_cgroup(machine);
         let tasks = assignment.tasks.values();
         let members = tasks.flat_map(|task| InstanceContainer::containers(&task.instance(), task));
-        scan(machine, members.map(|(member, _)| member))
+        scan_writable_layers(machine, members.map(|(member, _)| member))
     });
-    let (mut usage, failed) = scanned.await?;
+    let (mut usage, failed_layers) = scanned.await?;
 
-    let mut offenders: Vec<_> = failed.iter().map(|run| (run, FAILED_LAYER.to_owned())).collect();
+    // Each container to evict, with the reason.
+    let mut offenders: Vec<_> =
+        failed_layers.iter().map(|run| (run, FAILED_LAYER.to_owned())).collect();
     offenders.extend(rules.offender(before, &usage));
 
     let mut freed_bytes = 0;
     for (run, reason) in offenders {
         let offender = run.clone();
         let evicted = lifecycle
-            .run_tracked(&run.0.instance, move |machine| evict(machine, &offender, reason));
+            .run_tracked(&run.member.instance, move |machine| evict(machine, &offender, reason));
         match evicted.await {
             Ok(()) => freed_bytes += usage.written_bytes[run],
             Err(error) => {
                 tracing::warn!(
-                    instance = %run.0,
+                    instance = %run.member,
                     "failed to evict container for excessive disk usage: {error:#}"
                 )
             }
@@ -103,7 +109,7 @@ async fn enforce(
 
 /// Adjusts and measures the space of the containers' writable layers, and lists those that have
 /// failed.
-fn scan(
+fn scan_writable_layers(
     machine: &Machine,
     members: impl Iterator<Item = InstanceContainer>,
 ) -> Result<(DiskUsage<RunId>, Vec<RunId>)> {
@@ -112,12 +118,15 @@ fn scan(
     let mut failed = Vec::new();
 
     for member in members {
-        // These fail for a container that is being created or removed.
+        // Give the space of deleted files back to the disk and, unless the disk is down to its
+        // reserve, allocate room for new writes. Both fail for a container that is being created or
+        // removed, which is also skipped below.
         let layer = writable_layer(machine, &member);
-        let _trimmed = layer.trim();
+        let _ = layer.trim();
         if machine.limits.reserve.check().is_ok() {
-            let _allocated = layer.preallocate();
+            let _ = layer.preallocate();
         }
+
         let (Some(run), Ok(image)) = (run_of(machine, &member), layer.image().metadata()) else {
             continue;
         };
@@ -166,13 +175,14 @@ fn limit_parent_cgroup(machine: &Machine) {
 }
 
 fn run_of(machine: &Machine, member: &InstanceContainer) -> Option<RunId> {
-    Some((member.clone(), machine.last_state(member).ok()??.created_at_ms))
+    let state = machine.last_state(member).ok()??;
+    Some(RunId { member: member.clone(), created_at_ms: state.created_at_ms })
 }
 
 /// Kills a container and deletes its writable layer, which would otherwise remain if the task never
 /// restarts.
 fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
-    let member = &run.0;
+    let member = &run.member;
     // The container has restarted or been removed since it was measured.
     if run_of(machine, member).as_ref() != Some(run) {
         return Ok(());
@@ -196,18 +206,23 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
 
         let init = container.init()?;
         container.kill_all()?;
-        init.map(|init| init.wait(KILL_TIMEOUT)).transpose()?;
+        if let Some(init) = init {
+            init.wait(KILL_TIMEOUT)?;
+        }
     }
 
     tracing::warn!(instance = %member, "removing the evicted container's files: {reason}");
-    // A restored container's shim keeps the root filesystem mounted, which would pin the files on
-    // disk.
+    // Shut the shim down. That of a restored container keeps the root filesystem mounted, which
+    // would pin the files on disk.
     let shim = container.shim()?;
     container.release()?;
-    shim.map(|shim| shim.wait(KILL_TIMEOUT)).transpose()?;
+    if let Some(shim) = shim {
+        shim.wait(KILL_TIMEOUT)?;
+    }
 
     let bundle = machine.bundle(member)?;
-    // Unmounting would first write the files that are still in memory. A failed layer is read-only.
-    let _removed = remove_tree(&bundle.upper_dir());
+    // Delete the files first, or unmounting would write those that are still in memory. This fails
+    // on a failed layer, which is read-only.
+    let _ = remove_tree(&bundle.upper_dir());
     Ok(machine.runtime.remove_filesystems(&bundle)?)
 }

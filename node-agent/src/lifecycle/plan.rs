@@ -36,7 +36,7 @@ impl ContainerPlan {
 
 /// Fetches the images of a task's containers and builds their runtime bundles (OCI spec, layers,
 /// mounts), main container first.
-pub(super) async fn plans(
+pub(super) async fn plan_containers(
     lifecycle: &Lifecycle,
     id: &InstanceId,
     task: &TaskAssignment,
@@ -66,6 +66,7 @@ pub(super) async fn plans(
         return Ok(plans);
     }
 
+    // Several containers share namespaces, and a list on disk lets the agent find them.
     let instance = id.clone();
     let task = task.clone();
     let link_containers = move |machine: &Machine| {

@@ -38,7 +38,7 @@ pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEv
     let cleared = async {
         lifecycle.machine.failpoint("removing").await?;
         stop_survivors(lifecycle, id).await?;
-        clear(lifecycle, id, Retention::Discard).await
+        delete_containers(lifecycle, id, Retention::Discard).await
     };
 
     match cleared.await {
@@ -53,16 +53,17 @@ pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEv
 
 /// Removes a task instance's containers and network, if they exist. `retention` selects whether
 /// logs and volumes are kept.
-pub(crate) async fn clear(
+pub(crate) async fn delete_containers(
     lifecycle: &Lifecycle,
     id: &InstanceId,
     retention: Retention,
 ) -> Result<()> {
-    // If CRIU has seized the container's processes for a migration, it must release them first.
+    // If the container is frozen for a migration, CRIU may have seized its processes, and must kill
+    // them first.
     send::kill(&lifecycle.source, id).await?;
     // Threads that create the instance's files can't be canceled, and would leave files behind.
     lifecycle.workers.wait(id).await;
-    // Sidecars that have outlived their main container are deleted too.
+    // Forget that sidecars have outlived their main container: they are deleted too.
     lifecycle.survivors.take(id);
 
     let secrets = lifecycle.secrets.clone();
@@ -90,22 +91,24 @@ pub(crate) async fn clear(
         .await
         .context("failed to delete the container")?;
 
+    delete_network(lifecycle, id).await
+}
+
+async fn delete_network(lifecycle: &Lifecycle, id: &InstanceId) -> Result<()> {
     // A node that hasn't joined its cluster has no network to clean up.
-    if let Ok(network) = lifecycle.machine.network() {
-        network
-            .delete_veth(&id.to_string())
+    let Ok(network) = lifecycle.machine.network() else { return Ok(()) };
+    network
+        .delete_veth(&id.to_string())
+        .await
+        .context("failed to delete the container's veth pair")?;
+
+    // A task that was restored here but never resumed has packets waiting. They belong to the node
+    // that still runs it.
+    if let Some(packets) = lifecycle.packets.take(id) {
+        return_packets(&lifecycle.machine, packets.incoming)
             .await
-            .context("failed to delete the container's veth pair")?;
-
-        // A task that was restored here but never resumed has packets waiting. They belong to the
-        // node that still runs it.
-        if let Some(packets) = lifecycle.packets.take(id) {
-            return_packets(&lifecycle.machine, packets.incoming)
-                .await
-                .context("failed to forward the container's buffered packets")?;
-        }
+            .context("failed to forward the container's buffered packets")?;
     }
-
     Ok(())
 }
 

@@ -18,25 +18,38 @@ use crate::storage::volumes::is_in_transfer;
 /// doesn't exist yet.
 const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// The outcome of an attempt to resize a task, other than a failure.
+enum ResizeOutcome {
+    /// `note` tells the user of a volume that grows only when the task restarts.
+    Applied {
+        note: Option<String>,
+    },
+    RetryLater,
+}
+
 /// Applies the assigned resource limits and volume sizes to a running task, retrying until it
 /// succeeds.
 pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
     let mut last_message = String::new();
     while let Ok(task) = lifecycle.node.task(&id) {
-        let attempted_task = task.clone();
         // A migration or checkpoint changes the limits itself, so the attempt must wait for its
         // end.
-        let is_stationary = !is_in_transfer(&lifecycle.node.assignment(), &id.task);
-        let attempt = lifecycle
-            .machine
-            .blocking_for(&id, move |machine, id| try_resize(machine, id, &attempted_task));
-        let outcome = if is_stationary { attempt.await } else { Ok(None) };
-        // An empty message clears the one that the task's status shows.
-        let message = match &outcome {
-            Ok(message) => message.clone().unwrap_or_default(),
-            Err(error) => format!("failed to resize, keeping the previous resources: {error:#}"),
+        let outcome = if is_in_transfer(&lifecycle.node.assignment(), &id.task) {
+            Ok(ResizeOutcome::RetryLater)
+        } else {
+            let task = task.clone();
+            lifecycle
+                .machine
+                .blocking_for(&id, move |machine, id| try_resize(machine, id, &task))
+                .await
         };
 
+        // An empty message clears the one that the task's status shows.
+        let message = match &outcome {
+            Ok(ResizeOutcome::Applied { note }) => note.clone().unwrap_or_default(),
+            Ok(ResizeOutcome::RetryLater) => String::new(),
+            Err(error) => format!("failed to resize, keeping the previous resources: {error:#}"),
+        };
         if message != last_message {
             tracing::info!(instance = %id, "{message}");
             lifecycle
@@ -46,38 +59,36 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
             last_message = message;
         }
 
-        // If the resources have changed again during a successful attempt, the next follows at
-        // once.
-        let is_done = matches!(outcome, Ok(Some(_)));
-        if is_done
-            && lifecycle.node.task(&id).ok().is_none_or(|latest| has_same_resources(&latest, &task))
-        {
-            return;
+        if !matches!(outcome, Ok(ResizeOutcome::Applied { .. })) {
+            tokio::time::sleep(RESIZE_RETRY_DELAY).await;
+            continue;
         }
 
-        if !is_done {
-            tokio::time::sleep(RESIZE_RETRY_DELAY).await;
+        // If the resources have changed again during the attempt, the next one follows at once.
+        let has_changed_again =
+            lifecycle.node.task(&id).is_ok_and(|latest| !has_same_resources(&latest, &task));
+        if !has_changed_again {
+            return;
         }
     }
 }
 
-/// Makes one attempt to apply a task's new resource limits and volume sizes. Returns a status
-/// message for the user (possibly empty), or `None` if it must be retried later.
-fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<Option<String>> {
+/// Makes one attempt to apply a task's new resource limits and volume sizes.
+fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<ResizeOutcome> {
     let cgroup = machine.cgroup(id);
     // A container being created may still get the old limits, and a throttled pre-copy restores the
     // old CPU quota when it ends.
     if !cgroup.exists() || is_throttled(machine, id) {
-        return Ok(None);
+        return Ok(ResizeOutcome::RetryLater);
     }
 
-    let deferred_reason = grow_in_use(machine, &task.volumes)?;
+    let note = grow_in_use(machine, &task.volumes)?;
     let containers = InstanceContainer::containers(id, task);
     for (member, spec) in containers.iter().filter(|(member, _)| member.finished(machine).is_none())
     {
         let cgroup = machine.cgroup(member);
         if !cgroup.exists() {
-            return Ok(None);
+            return Ok(ResizeOutcome::RetryLater);
         }
 
         cgroup
@@ -88,5 +99,5 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
         member.forget_limits(machine)?;
     }
 
-    Ok(Some(deferred_reason.unwrap_or_default()))
+    Ok(ResizeOutcome::Applied { note })
 }

@@ -16,11 +16,11 @@ use dray_runtime::{Container, ContainerPhase, ContainerRole};
 use tokio::sync::oneshot;
 
 use super::multi_container::watch_sidecar;
-use super::plan::{ContainerPlan, plans};
+use super::plan::{ContainerPlan, plan_containers};
 use super::remove::{Retention, delete};
 use super::run::ContainerRun;
 use super::watch::lost_exit;
-use super::{Lifecycle, lease, watch_after};
+use super::{Lifecycle, wait_for_lease, watch_after};
 use crate::instance::{
     InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id,
 };
@@ -36,6 +36,7 @@ pub(super) async fn surviving_sidecar(
     lifecycle: &Lifecycle,
     id: &InstanceId,
 ) -> Result<Option<InstanceContainer>> {
+    // `survivors` lists the instances whose sidecars have outlived their main container.
     if !lifecycle.survivors.lock().contains_key(id) {
         return Ok(None);
     }
@@ -51,7 +52,10 @@ pub(super) async fn surviving_sidecar(
         let sidecars = active_containers(machine, id)?.split_off(1);
         // The sidecars are kept only if all of them run, and nothing has ended the task as a whole.
         let is_task_intact = exit_cause(machine, id).is_none() && sidecars.iter().all(is_running);
-        Ok(sidecars.into_iter().next().filter(|_| is_task_intact))
+        if !is_task_intact {
+            return Ok(None);
+        }
+        Ok(sidecars.into_iter().next())
     };
 
     lifecycle.machine.blocking_for(id, find).await
@@ -66,7 +70,9 @@ pub(super) async fn restart_main(
     start_reported: oneshot::Receiver<()>,
 ) -> Result<()> {
     let id = &sidecar.instance;
-    let mut plan = plans(lifecycle, id, task, VolumeContents::InUse).await?.swap_remove(0);
+    // The first plan is the main container's.
+    let mut plan =
+        plan_containers(lifecycle, id, task, VolumeContents::InUse).await?.swap_remove(0);
     plan.bundle.role =
         ContainerRole::Secondary { main: runtime_id(sidecar), shares: SharedNamespaces::Network };
 
@@ -84,7 +90,7 @@ pub(crate) async fn stop_sidecar(lifecycle: &Lifecycle, id: &InstanceId, name: &
     let stop = async {
         let (member, own) = InstanceContainer::named(id, &lifecycle.node.task(id)?, name)?;
         let run = ContainerRun::current(lifecycle, &member)?;
-        probe::run_pre_stop(&lifecycle.machine, &lifecycle.node, (member.clone(), own)).await;
+        probe::run_pre_stop(&lifecycle.machine, &lifecycle.node, member.clone(), own).await;
         // Don't use `run_tracked`: removing the instance must not wait for the grace period.
         blocking(move || run.stop(&[member])).await
     };
@@ -108,39 +114,47 @@ pub(crate) async fn restart_sidecar(
     else {
         return;
     };
+    let earlier_exits = backoff.consecutive_exits;
 
-    let restart = async {
-        let plans = plans(lifecycle, id, task, VolumeContents::InUse).await?;
-        let plan = plans
-            .into_iter()
-            .find(|plan| plan.member == member)
-            .context("the task has no such sidecar")?;
-        let container = replace(lifecycle, task, plan).await?;
-        probe::init_container_health(&lifecycle.machine, &member, &container_task).await;
-
-        let member = member.clone();
-        let thread_lifecycle = lifecycle.clone();
-        let start = move |machine: &Machine| {
-            member.record_earlier_exits(machine, backoff.consecutive_exits)?;
-            container.start()?;
-            watch_sidecar(&thread_lifecycle, member, &container)
-        };
-        lifecycle.run_tracked(id, start).await
-    };
-
-    if let Err(error) = restart.await {
+    let restarted =
+        try_restart_sidecar(lifecycle, task, &member, &container_task, earlier_exits).await;
+    if let Err(error) = restarted {
         tracing::warn!(instance = %member, "failed to restart the sidecar: {error:#}");
-        record_failed_restart(
-            lifecycle,
-            member,
-            backoff.consecutive_exits,
-            format!("failed to restart: {error:#}"),
-        )
-        .await;
+        let reason = format!("failed to restart: {error:#}");
+        record_failed_restart(lifecycle, member, earlier_exits, reason).await;
     }
 
     let health = probe::task_health(&lifecycle.machine, id);
     lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
+}
+
+/// Creates a sidecar again, starts it and watches it. `container_task` is the task with its
+/// template reduced to this one container.
+async fn try_restart_sidecar(
+    lifecycle: &Lifecycle,
+    task: &TaskAssignment,
+    member: &InstanceContainer,
+    container_task: &TaskAssignment,
+    earlier_exits: u32,
+) -> Result<()> {
+    let id = &member.instance;
+    let plans = plan_containers(lifecycle, id, task, VolumeContents::InUse).await?;
+    let plan = plans
+        .into_iter()
+        .find(|plan| plan.member == *member)
+        .context("the task has no such sidecar")?;
+    let container = replace(lifecycle, task, plan).await?;
+    probe::init_container_health(&lifecycle.machine, member, container_task).await;
+
+    let sidecar = member.clone();
+    let thread_lifecycle = lifecycle.clone();
+    let start = move |machine: &Machine| {
+        sidecar.record_earlier_exits(machine, earlier_exits)?;
+        container.start()?;
+        watch_sidecar(&thread_lifecycle, sidecar, &container)
+    };
+    lifecycle.run_tracked(id, start).await?;
+    Ok(())
 }
 
 /// Replaces a container with a newly created one, keeping the old log as the previous log.
@@ -150,7 +164,7 @@ async fn replace(
     plan: ContainerPlan,
 ) -> Result<Container> {
     let id = plan.member.instance.clone();
-    let lease = lease(lifecycle, task).await?;
+    let lease = wait_for_lease(lifecycle, task).await?;
     let replace = move |machine: &Machine| {
         delete(machine, &plan.member, Retention::Keep)?;
         let container = plan.create(machine)?;
@@ -171,8 +185,8 @@ async fn record_failed_restart(
     let id = member.instance.clone();
     let thread_lifecycle = lifecycle.clone();
     let record_exit = move |machine: &Machine| {
-        // This fails if the restart didn't get as far as creating the cgroup.
-        let _never_created = machine.cgroup(&member).kill_all();
+        // Kill whatever has started. This fails if the restart never created the cgroup.
+        let _ = machine.cgroup(&member).kill_all();
         let cause =
             ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
         let exited = SidecarExit {
@@ -182,7 +196,8 @@ async fn record_failed_restart(
             ran: Duration::ZERO,
             earlier_exits,
         };
-        ContainerRun::current(&thread_lifecycle, &member).map(|run| run.sidecar_exited(exited))
+        ContainerRun::current(&thread_lifecycle, &member)?.continue_or_stop_task(exited);
+        anyhow::Ok(())
     };
     if let Err(error) = lifecycle.run_tracked(&id, record_exit).await {
         tracing::warn!(instance = %id, "failed to schedule the sidecar's next restart: {error:#}");

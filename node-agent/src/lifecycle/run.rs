@@ -8,9 +8,10 @@ use dray_agent_core::multi_container::{
     ExitCause, ExitedContainer, SidecarExit, after_exit, sidecars_survive,
 };
 use dray_model::DesiredState;
+use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::task::Exit;
-use dray_runtime::{ContainerPhase, ProcessHandle, ProcessId, ShimState};
+use dray_runtime::{Container, ContainerPhase, ProcessHandle, ProcessId, ShimState};
 use tokio::runtime::Handle;
 
 use super::Lifecycle;
@@ -109,10 +110,9 @@ impl ContainerRun {
         }
     }
 
-    /// Gathers what is known about a sidecar's exit for [`Self::sidecar_exited`]. Does nothing if
-    /// the sidecar has been replaced since this run.
+    /// Handles the exit that a sidecar's watcher has seen. Does nothing if the sidecar has been
+    /// replaced since this run.
     pub(super) fn handle_sidecar_exit(&self, (exit, reason): ExitInfo) {
-        let machine = &self.lifecycle.machine;
         if !self.is_current() {
             return;
         }
@@ -126,8 +126,16 @@ impl ContainerRun {
             return;
         }
 
+        self.continue_or_stop_task(self.describe_sidecar_exit(exit, reason));
+    }
+
+    /// Gathers what is known about a sidecar's exit.
+    fn describe_sidecar_exit(&self, exit: Exit, shim_reason: Option<String>) -> SidecarExit {
+        let machine = &self.lifecycle.machine;
         let started_at_ms =
             recorded_state(machine, &self.member).and_then(|state| state.started_at_ms);
+        let ran_ms = started_at_ms.map_or(0, |at_ms| exit.at_ms.saturating_sub(at_ms));
+
         // `restarts_alone` marks a sidecar that the agent stops because its probe has failed. The
         // probe then explains the exit better than the shim does.
         let failed_probe =
@@ -136,20 +144,15 @@ impl ContainerRun {
             .as_ref()
             .and_then(|record| record.status.unready_reason())
             .map(str::to_owned);
+        let reason = probe_reason.or(shim_reason);
 
-        self.sidecar_exited(SidecarExit {
-            cause: ExitCause {
-                container: self.member.name.clone(),
-                exit,
-                reason: probe_reason.or(reason),
-            },
+        SidecarExit {
+            cause: ExitCause { container: self.member.name.clone(), exit, reason },
             failed_probe: failed_probe.is_some(),
             stopped_with_task: !self.keeps_sidecars(),
-            ran: Duration::from_millis(
-                started_at_ms.map_or(0, |at_ms| exit.at_ms.saturating_sub(at_ms)),
-            ),
+            ran: Duration::from_millis(ran_ms),
             earlier_exits: self.member.earlier_exits(machine),
-        });
+        }
     }
 
     /// Whether the sidecar's exit needs no other handling, because it has completed the sidecar.
@@ -180,8 +183,9 @@ impl ContainerRun {
     }
 
     /// Handles a sidecar's exit: records that the task continues without it, or stops the task.
-    pub(super) fn sidecar_exited(&self, exited: SidecarExit) {
+    pub(super) fn continue_or_stop_task(&self, exited: SidecarExit) {
         let Lifecycle { machine, node, .. } = &self.lifecycle;
+        // The task can continue only if it is still assigned, and nothing has ended it as a whole.
         let task = node.task(&self.id).ok().filter(|_| exit_cause(machine, &self.id).is_none());
         let handled = match task.and_then(|task| after_exit(&task.template, &exited)) {
             // Without the exit record the sidecar would never restart, so restart the whole task
@@ -239,32 +243,26 @@ impl ContainerRun {
     pub(super) fn stop(&self, members: &[InstanceContainer]) -> Result<()> {
         let machine = &self.lifecycle.machine;
         let task = self.lifecycle.node.task(&self.id).ok();
-        let deadline = Instant::now()
-            + task.as_ref().map_or(Duration::ZERO, |task| task.template.termination_grace_period);
+        let grace =
+            task.as_ref().map_or(Duration::ZERO, |task| task.template.termination_grace_period);
+        let deadline = Instant::now() + grace;
+
         // Signal all containers before waiting for any, so that they share one grace period.
         let mut signaled = Vec::new();
-
         for member in members {
-            // Skip a container that is gone. If this run is over, the name belongs to a later run.
-            let Some((container, state)) = live(machine, member).ok().filter(|_| self.is_current())
-            else {
+            let Ok((container, state)) = live(machine, member) else { continue };
+            // If this run is over, the name belongs to a container of a later run.
+            if !self.is_current() {
                 continue;
-            };
-            let Some(init) = state.init.map_or(Ok(None), ProcessHandle::open)? else { continue };
-            note_stop(machine, member);
-
-            let named =
-                task.as_ref().map(|task| InstanceContainer::named(&self.id, task, &member.name));
-            if let Some(Ok((_, container_task))) = named {
-                let signal = choose_signal(
-                    machine,
-                    container_task.template.effective_stop_signal(),
-                    container_task.image.as_ref(),
-                );
-                // Signaling fails if the container has just exited. Otherwise it is killed below.
-                let _signaled = container.signal(signal);
             }
+            // A container without an init process has nothing to stop.
+            let Some(init_id) = state.init else { continue };
+            let Some(init) = ProcessHandle::open(init_id)? else { continue };
 
+            note_stop(machine, member);
+            if let Some(task) = &task {
+                self.send_stop_signal(task, member, &container);
+            }
             signaled.push((container, init));
         }
 
@@ -274,10 +272,29 @@ impl ContainerRun {
                 init.wait(KILL_TIMEOUT)?;
             }
             // A shim records the exit before it responds, so this request waits for the record.
-            let _removed = container.status();
+            let _ = container.status();
         }
 
         Ok(())
+    }
+
+    /// Sends a container the stop signal of its template or image. Failures are ignored: either the
+    /// container has just exited, or it is killed after the grace period.
+    fn send_stop_signal(
+        &self,
+        task: &TaskAssignment,
+        member: &InstanceContainer,
+        container: &Container,
+    ) {
+        let Ok((_, container_task)) = InstanceContainer::named(&self.id, task, &member.name) else {
+            return;
+        };
+        let signal = choose_signal(
+            &self.lifecycle.machine,
+            container_task.template.effective_stop_signal(),
+            container_task.image.as_ref(),
+        );
+        let _ = container.signal(signal);
     }
 
     /// Whether the task has several containers and this container has not been restarted or

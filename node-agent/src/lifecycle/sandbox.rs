@@ -16,18 +16,19 @@ const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
 
 /// Applies a container's limits, `tmpfs` mounts and security context, and resolves symlinks in all
 /// mount destinations.
-pub(super) fn confine(
+pub(super) fn add_sandbox(
     mut overrides: SpecOverrides,
     container: &Container,
     files: ImageFiles<'_>,
 ) -> SpecOverrides {
     let Container { ulimits, shm_size, tmpfs, security_context, .. } = container;
-    overrides.mounts.extend(shm_size.map(|size| shared_memory(size.0)));
-    overrides.mounts.extend(
-        tmpfs
-            .iter()
-            .map(|mount| scratch_tmpfs(mount.mount_path.as_ref(), mount.size.map(|size| size.0))),
-    );
+    if let Some(size) = shm_size {
+        overrides.mounts.push(shared_memory(size.0));
+    }
+    for mount in tmpfs {
+        let size_bytes = mount.size.map(|size| size.0);
+        overrides.mounts.push(scratch_tmpfs(mount.mount_path.as_ref(), size_bytes));
+    }
     if container.systemd {
         overrides.add_systemd();
     }

@@ -8,15 +8,15 @@ use dray_migration::restore::TcpRestoreMode;
 use dray_migration::verify::VerifyMode;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_runtime::RestoreParams;
+use dray_runtime::{Container, RestoreParams};
 use tokio::sync::oneshot;
 
 use super::completion::record_completions;
-use super::lease::lease;
+use super::lease::wait_for_lease;
 use super::multi_container::{self, watch_sidecars};
 use super::network::{connect, init_of};
-use super::plan::{ContainerPlan, plans};
-use super::remove::{Retention, clear};
+use super::plan::{ContainerPlan, plan_containers};
+use super::remove::{Retention, delete_containers};
 use super::restart::{restart_main, surviving_sidecar};
 use super::run::kill_sidecars;
 use super::{Lifecycle, watch_after};
@@ -33,51 +33,68 @@ pub(crate) async fn start(
     task: &TaskAssignment,
     start_reported: oneshot::Receiver<()>,
 ) -> Result<()> {
-    // Nobody watched the sidecars of a start that failed, or while the agent was down.
+    // A sidecar may have completed unwatched: during a start that failed, or while the agent was
+    // down. It must not run again.
     record_completions(lifecycle, id, task).await?;
 
     if let Some(sidecar) = surviving_sidecar(lifecycle, id).await? {
         return restart_main(lifecycle, &sidecar, task, start_reported).await;
     }
 
-    clear(lifecycle, id, Retention::Keep).await?;
+    delete_containers(lifecycle, id, Retention::Keep).await?;
     floating_ips::check_unused(&lifecycle.machine, task).await?;
+
     // The main container is created first, because the others join its namespaces.
-    let mut secondaries = plans(lifecycle, id, task, VolumeContents::Local).await?;
-    let main = secondaries.remove(0);
-    let container = lifecycle.run_tracked(id, move |machine| main.create(machine)).await?;
-    let init = init_of(&container).await?;
+    let mut plans = plan_containers(lifecycle, id, task, VolumeContents::Local).await?;
+    let main_plan = plans.remove(0);
+    let main = lifecycle.run_tracked(id, move |machine| main_plan.create(machine)).await?;
+
+    let init = init_of(&main).await?;
     connect(&lifecycle.machine, id, (task.ip, task.floating_ip), &init).await?;
     // Traffic stays blocked until the firewall's rules cover the task.
     lifecycle.policy.wait_for_firewall(id, task).await?;
-
     let unblocked = lifecycle.machine.network()?.unblock_ingress(&id.to_string(), task.ip).await;
     unblocked.context("failed to unblock the container's network")?;
-    let start_containers = async {
-        if !secondaries.is_empty() {
-            // Init containers and sidecars use the network before the main container starts.
-            announce(lifecycle, id, task)?;
-            multi_container::start(lifecycle, task, secondaries).await?;
-        }
 
-        // Start the main container last, so that a restarted agent that finds it running knows the
-        // start completed.
-        let lease = lease(lifecycle, task).await?;
-        watch_after(start_reported, lifecycle.clone(), id.clone(), &container)?;
-        blocking(move || {
-            container.lease(lease)?;
-            Ok(container.start()?)
-        })
-        .await?;
+    let started = start_containers(lifecycle, id, task, main, plans, start_reported).await;
+    if let Err(error) = started {
+        kill_sidecars(&lifecycle.machine, id);
+        return Err(error);
+    }
 
-        watch_sidecars(lifecycle, id)
-    };
-    start_containers.await.inspect_err(|_| kill_sidecars(&lifecycle.machine, id))?;
-
-    announce(lifecycle, id, task)
+    announce_ip(lifecycle, id, task)
 }
 
-fn announce(lifecycle: &Lifecycle, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
+/// Runs a task's init containers and starts its sidecars (`secondaries`), and then starts its
+/// `main` container, which is already created and connected.
+async fn start_containers(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    main: Container,
+    secondaries: Vec<ContainerPlan>,
+    start_reported: oneshot::Receiver<()>,
+) -> Result<()> {
+    if !secondaries.is_empty() {
+        // Init containers and sidecars use the network before the main container starts.
+        announce_ip(lifecycle, id, task)?;
+        multi_container::start(lifecycle, task, secondaries).await?;
+    }
+
+    // Start the main container last, so that a restarted agent that finds it running knows the
+    // start completed.
+    let lease = wait_for_lease(lifecycle, task).await?;
+    watch_after(start_reported, lifecycle.clone(), id.clone(), &main)?;
+    blocking(move || {
+        main.lease(lease)?;
+        Ok(main.start()?)
+    })
+    .await?;
+
+    watch_sidecars(lifecycle, id)
+}
+
+fn announce_ip(lifecycle: &Lifecycle, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
     if let Err(error) = lifecycle.machine.network()?.announce(task.ip) {
         tracing::warn!(
             instance = %id,
@@ -90,7 +107,7 @@ fn announce(lifecycle: &Lifecycle, id: &InstanceId, task: &TaskAssignment) -> Re
 
 /// Prepares a task's containers for a CRIU restore: creates everything except the processes, and
 /// leaves each container's shim waiting for the checkpoint data.
-pub(crate) async fn prepare(
+pub(crate) async fn prepare_for_restore(
     lifecycle: &Lifecycle,
     id: &InstanceId,
     task: &TaskAssignment,
@@ -102,8 +119,9 @@ pub(crate) async fn prepare(
         .as_ref()
         .context("CRIU is not available on this node; run deploy/setup-host.sh")?;
 
-    clear(lifecycle, id, Retention::Discard).await?;
+    delete_containers(lifecycle, id, Retention::Discard).await?;
     lifecycle.policy.wait_for_firewall(id, task).await?;
+
     let verify = verification(lifecycle).await;
     let assignment = lifecycle.node.assignment();
     let migration =
@@ -111,41 +129,46 @@ pub(crate) async fn prepare(
     let max_downtime =
         migration.and_then(|migration| migration.params.max_downtime_ms).map(Duration::from_millis);
 
-    let plans = plans(lifecycle, id, task, VolumeContents::Incoming).await?;
+    let plans = plan_containers(lifecycle, id, task, VolumeContents::Incoming).await?;
     // Init containers have already finished, so only their logs are transferred.
-    for ContainerPlan { member, bundle, io, .. } in plans.into_iter().filter(|plan| !plan.is_init) {
-        let (log_dir, log_level) = criu_logs(machine, &member)?;
-        let criu = criu.program().into();
-        let images_dir = dump_dir(machine, &member);
+    for plan in plans.into_iter().filter(|plan| !plan.is_init) {
+        let (log_dir, log_level) = criu_logs(machine, &plan.member)?;
         let params = RestoreParams {
-            criu,
-            images_dir,
+            criu: criu.program().into(),
+            images_dir: dump_dir(machine, &plan.member),
             log_dir,
             log_level,
             connections,
             verify,
             max_downtime,
         };
-
-        let prepare = move |machine: &Machine| {
-            searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
-            recreate_dir(&params.images_dir)?;
-            let container = machine.runtime.prepare_restore(&bundle, &params)?;
-            member.record_io_limits(machine, io)?;
-            // The kernel charges CRIU's work to the container, so its limits are raised until it
-            // resumes.
-            member.save_limits(machine)?;
-            member.raise_limits(machine)?;
-
-            let is_expected = container.instance() == &runtime_id(&member);
-            ensure!(is_expected, "the container's shim reported the ID of another container");
-            Ok(())
-        };
-
-        lifecycle.run_tracked(id, prepare).await?;
+        lifecycle
+            .run_tracked(id, move |machine| prepare_container(machine, &plan, &params))
+            .await?;
     }
 
     machine.failpoint("target-prepared").await
+}
+
+/// Creates one container without its processes, and an empty directory for CRIU's images.
+fn prepare_container(
+    machine: &Machine,
+    plan: &ContainerPlan,
+    params: &RestoreParams,
+) -> Result<()> {
+    let member = &plan.member;
+    searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
+    recreate_dir(&params.images_dir)?;
+    let container = machine.runtime.prepare_restore(&plan.bundle, params)?;
+
+    member.record_io_limits(machine, plan.io)?;
+    // The kernel charges CRIU's work to the container, so its limits are raised until it resumes.
+    member.save_limits(machine)?;
+    member.raise_limits(machine)?;
+
+    let is_expected = container.instance() == &runtime_id(member);
+    ensure!(is_expected, "the container's shim reported the ID of another container");
+    Ok(())
 }
 
 /// How thoroughly restored processes are compared with the dumped ones. It is the same for

@@ -44,6 +44,7 @@ pub(crate) async fn stop(
         lifecycle.policy.deregistration.wait(&id.task, has_routes).await;
     }
 
+    // The hooks use up part of the grace period.
     let grace = match task {
         Some(task) => run_pre_stop_hooks(lifecycle, id, &task, grace).await,
         None => grace,
@@ -52,8 +53,9 @@ pub(crate) async fn stop(
 
     loop {
         let grace_left = grace.saturating_sub(started.elapsed());
-        let Err(error) = try_stop(lifecycle, id, signal.clone(), grace_left).await else {
-            return None;
+        let error = match try_stop(lifecycle, id, signal.clone(), grace_left).await {
+            Ok(()) => return None,
+            Err(error) => error,
         };
 
         tracing::warn!("failed to stop container: {error:#}");
@@ -76,23 +78,27 @@ async fn run_pre_stop_hooks(
     let Lifecycle { machine, node, .. } = lifecycle;
     let started = Instant::now();
 
-    // A paused container can't run its hook. A failure to unpause it is reported when it is
-    // signaled.
-    if task.template.containers.iter().all(|container| container.lifecycle.pre_stop.is_none())
-        || machine.blocking_for(id, ensure_unpaused).await.is_err()
-    {
+    let has_hooks =
+        task.template.containers.iter().any(|container| container.lifecycle.pre_stop.is_some());
+    if !has_hooks {
         return grace;
     }
 
-    join_all(
-        InstanceContainer::all_of(id, task)
-            .into_iter()
-            .map(|container| run_pre_stop(machine, node, container)),
-    )
-    .await;
+    // A paused container can't run its hook. If it can't be unpaused, `try_stop` tries that again
+    // and reports the failure.
+    let unpaused = machine.blocking_for(id, ensure_unpaused).await;
+    if unpaused.is_err() {
+        return grace;
+    }
+
+    let hooks = InstanceContainer::all_of(id, task)
+        .into_iter()
+        .map(|(member, container_task)| run_pre_stop(machine, node, member, container_task));
+    join_all(hooks).await;
 
     // Even after a slow hook, the stop signal gets a little time to work.
-    grace.saturating_sub(started.elapsed()).max(grace.min(GRACE_AFTER_HOOK_MIN))
+    let grace_min = grace.min(GRACE_AFTER_HOOK_MIN);
+    grace.saturating_sub(started.elapsed()).max(grace_min)
 }
 
 /// Makes one attempt to send the main container its stop signal, and kills it if it still runs

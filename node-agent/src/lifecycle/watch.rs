@@ -50,7 +50,7 @@ pub(crate) fn watch_after(
     container: &Container,
 ) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
     let run = ContainerRun::current(&lifecycle, &InstanceContainer::main(&id))?;
-    listen(InstanceContainer::main(&id), container, run, move |run, ended| {
+    spawn_watcher(InstanceContainer::main(&id), container, run, move |run, ended| {
         if start_reported.blocking_recv().is_err() {
             return;
         }
@@ -66,7 +66,7 @@ pub(crate) fn watch_after(
 
 /// Spawns the thread that reads the events of one container's shim and calls `on_exit` when the
 /// container exits. The returned receiver gets the events that the thread doesn't handle itself.
-pub(super) fn listen(
+pub(super) fn spawn_watcher(
     member: InstanceContainer,
     container: &Container,
     run: ContainerRun,
@@ -80,7 +80,7 @@ pub(super) fn listen(
         .stack_size(WATCHER_STACK_BYTES)
         .spawn(move || {
             let _entered = runtime.enter();
-            let exit = follow(&member, shim, &sender, &run);
+            let exit = handle_events_until_exit(&member, shim, &sender, &run);
             // Close the channel now, so that a listening restore sees immediately that no more
             // events will come.
             drop(sender);
@@ -107,7 +107,7 @@ fn free_tmpfs_mounts(machine: Machine, member: InstanceContainer) {
 
 /// Handles the events of a container's shim until the container exits. Returns the exit status, and
 /// the reason if the shim knows one.
-fn follow(
+fn handle_events_until_exit(
     id: &InstanceContainer,
     mut shim: ShimEventStream,
     other_events: &broadcast::Sender<Arc<ShimEvent>>,

@@ -45,28 +45,34 @@ pub(super) fn ensure_same_machine(data_dir: &Path, sysfs: &Path) -> Result<()> {
 /// Hypervisors give a clone a new system UUID, and keep it when they migrate a machine (SMBIOS,
 /// 7.2.1). MAC addresses are the second choice, because some clouds change them at a restart.
 fn hardware_ids(sysfs: &Path) -> io::Result<BTreeSet<String>> {
-    let read = |path| fs::read_to_string(path).map(|text| text.trim().to_owned());
-    match read(sysfs.join("class/dmi/id/product_uuid")) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        uuid => return Ok([uuid?].into()),
+    match read_trimmed(&sysfs.join("class/dmi/id/product_uuid")) {
+        Ok(uuid) => Ok([uuid].into()),
+        Err(error) if error.kind() == ErrorKind::NotFound => permanent_mac_addresses(sysfs),
+        Err(error) => Err(error),
     }
+}
 
+fn permanent_mac_addresses(sysfs: &Path) -> io::Result<BTreeSet<String>> {
     let mut addresses = BTreeSet::new();
     for link in fs::read_dir(sysfs.join("class/net"))? {
         let link = link?.path();
         // A member of a bond shows its own address only here. Virtual links have no `device`.
-        if let Ok(address) = read(link.join("bonding_slave/perm_hwaddr")) {
+        if let Ok(address) = read_trimmed(&link.join("bonding_slave/perm_hwaddr")) {
             addresses.insert(address);
         } else if link.join("device").exists()
-            && read(link.join("addr_assign_type"))? == PERMANENT_ADDRESS
+            && read_trimmed(&link.join("addr_assign_type"))? == PERMANENT_ADDRESS
         {
-            addresses.insert(read(link.join("address"))?);
+            addresses.insert(read_trimmed(&link.join("address"))?);
         }
     }
 
     // Modems and CAN adapters have an empty or all-zero address.
     addresses.retain(|address| address.contains(|digit| digit != '0' && digit != ':'));
     Ok(addresses)
+}
+
+fn read_trimmed(path: &Path) -> io::Result<String> {
+    Ok(fs::read_to_string(path)?.trim().to_owned())
 }
 
 #[cfg(test)]

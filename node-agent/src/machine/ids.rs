@@ -37,7 +37,7 @@ pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
 
 /// Checks that there are enough host UIDs and GIDs to give each address in the cluster CIDR its own
 /// range. Warns about host users whose subordinate IDs overlap them.
-pub(super) fn check(first_id: u32, cidr: ClusterCidr) -> Result<()> {
+pub(super) fn check_id_ranges(first_id: u32, cidr: ClusterCidr) -> Result<()> {
     let ids = all(first_id, cidr)?;
     for file in ["/etc/subuid", "/etc/subgid"] {
         for user in overlapping_users(&fs::read_to_string(file).unwrap_or_default(), &ids) {

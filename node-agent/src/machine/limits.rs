@@ -1,6 +1,8 @@
 //! Node-wide limits on tasks and container images, which leave enough resources for the system and
 //! the agent.
 
+use std::path::Path;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_image::{DiskReserve, UnpackLimits};
 use dray_linux::error::OsContext as _;
@@ -27,47 +29,53 @@ impl NodeLimits {
     /// Applies the configured limits, and derives the others from the machine's disk, memory and
     /// PIDs.
     pub(super) fn from_config(config: &Config) -> Result<NodeLimits> {
-        let limits = config.limits;
-        let dir = config.data_dir.clone();
-        let configured_or =
-            |configured: Option<MemoryBytes>, default| configured.map_or(default, |bytes| bytes.0);
-        let disk = rustix::fs::statvfs(&dir).path_context("get the disk size of", &dir)?;
+        let configured = config.limits;
+        let disk_bytes = disk_size_bytes(&config.data_dir)?;
+        let memory_bytes = Meminfo::current().context("failed to read /proc/meminfo")?.mem_total;
 
-        // A tmpfs without a limit reports zero blocks.
-        let disk =
-            if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
-        let memory = Meminfo::current().context("failed to read /proc/meminfo")?.mem_total;
         // By default the system keeps 5 % of the memory, but between 128 MiB and 2 GiB.
-        let memory_reserve =
-            configured_or(limits.memory_reserve, (memory / 20).clamp(128 << 20, 2 << 30));
-
+        let default_memory_reserve = (memory_bytes / 20).clamp(128 << 20, 2 << 30);
+        let memory_reserve = bytes_or(configured.memory_reserve, default_memory_reserve);
         ensure!(
-            memory_reserve < memory,
+            memory_reserve < memory_bytes,
             "limits.memory_reserve must be less than the machine's {} MiB of memory",
-            memory >> 20
+            memory_bytes >> 20
         );
 
-        let machine_pids =
-            number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
-        let image = UnpackLimits::default();
         // By default 5 % of the disk stays free, up to 4 GiB, and one container may fill half of
-        // it. A quarter of the PIDs is always left to the system.
+        // the disk.
+        let disk_reserve = bytes_or(configured.disk_reserve, (disk_bytes / 20).min(4 << 30));
+        let container_files_bytes = bytes_or(configured.container_files, disk_bytes / 2);
+
+        // A quarter of the PIDs is always left to the system.
+        let machine_pids = read_number("/proc/sys/kernel/pid_max")?
+            .min(read_number("/proc/sys/kernel/threads-max")?);
+        let pids = machine_pids / 4 * 3;
+
+        let defaults = UnpackLimits::default();
+        let image =
+            UnpackLimits { max_bytes: bytes_or(configured.image, defaults.max_bytes), ..defaults };
+
         Ok(NodeLimits {
-            reserve: DiskReserve {
-                dir,
-                bytes: configured_or(limits.disk_reserve, (disk / 20).min(4 << 30)),
-            },
-            image: UnpackLimits {
-                max_bytes: configured_or(limits.image, image.max_bytes),
-                ..image
-            },
-            container_files_bytes: configured_or(limits.container_files, disk / 2),
-            memory_bytes: memory - memory_reserve,
-            pids: machine_pids / 4 * 3,
+            reserve: DiskReserve { dir: config.data_dir.clone(), bytes: disk_reserve },
+            image,
+            container_files_bytes,
+            memory_bytes: memory_bytes - memory_reserve,
+            pids,
         })
     }
 }
 
-fn number(path: &str) -> Result<u64> {
+fn bytes_or(configured: Option<MemoryBytes>, default_bytes: u64) -> u64 {
+    configured.map_or(default_bytes, |bytes| bytes.0)
+}
+
+fn disk_size_bytes(dir: &Path) -> Result<u64> {
+    let disk = rustix::fs::statvfs(dir).path_context("get the disk size of", dir)?;
+    // A tmpfs without a limit reports zero blocks.
+    Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) })
+}
+
+fn read_number(path: &str) -> Result<u64> {
     read(path)?.trim().parse().with_context(|| format!("failed to parse {path}"))
 }

@@ -24,34 +24,19 @@ use super::limits::NodeLimits;
 ///
 /// The result is incomplete: [`super::Machine::open`] fills in the MTU, the addresses and the
 /// public key, and [`super::Machine::current_info`] the shared paths.
-pub(crate) fn about(
+pub(crate) fn describe_node(
     config: &Config,
     limits: &NodeLimits,
     criu: &str,
     cgroup: &str,
 ) -> Result<NodeInfo> {
     let cpus = std::thread::available_parallelism().context("count CPUs")?.get();
-    let disk_bytes = disk_bytes(&config.data_dir)?;
-    if config.capacity.memory.is_some_and(|memory| memory.0 > limits.memory_bytes) {
-        let mib = limits.memory_bytes >> 20;
-        tracing::warn!(
-            "capacity.memory exceeds the {mib} MiB that are available to tasks after \
-             limits.memory_reserve"
-        );
-    }
+    let capacity = capacity(config, limits, cpus)?;
 
     Ok(NodeInfo {
         boot_id: config.boot_id()?,
         labels: config.labels.clone(),
-        capacity: ResourceAmounts {
-            cpu_millis: config
-                .capacity
-                .cpu
-                .map_or(u64::try_from(cpus).unwrap_or(1) * 1000, |cpu| cpu.0),
-            memory_bytes: config.capacity.memory.map_or(limits.memory_bytes, |memory| memory.0),
-            pids: config.capacity.pids.unwrap_or(limits.pids),
-            disk_bytes: config.capacity.disk.map_or(disk_bytes, |disk| disk.0),
-        },
+        capacity,
         peer_address: config.listen,
         underlay_ip: config.underlay_ip,
         capabilities: Capabilities {
@@ -64,20 +49,49 @@ pub(crate) fn about(
             cpu_features: cpu_features(),
             // `false` marks a directory as local to this node.
             host_paths: config.host_paths.iter().map(|offer| (offer.path.clone(), false)).collect(),
-            shares: BTreeMap::new(),
             firewall: has_firewall(),
-            public_key: String::new(),
-            common_settings: COMMON_SETTINGS
-                .map(String::from)
-                .into_iter()
-                .zip([config.first_id, config.vxlan.vni, config.vxlan.port.into()])
-                .collect(),
-            mtu: 0,
-            addresses: Vec::new(),
+            common_settings: common_settings(config),
             allows_commands: config.maintenance.allow_commands,
             counted: config.capacity.counted.clone(),
+            // These are filled in later.
+            shares: BTreeMap::new(),
+            public_key: String::new(),
+            mtu: 0,
+            addresses: Vec::new(),
         },
     })
+}
+
+/// Returns the configured `[capacity]`, with what the machine has as the default.
+fn capacity(config: &Config, limits: &NodeLimits, cpus: usize) -> Result<ResourceAmounts> {
+    let configured = &config.capacity;
+    let machine_cpu_millis = u64::try_from(cpus).unwrap_or(1) * 1000;
+    let machine_disk_bytes = disk_bytes(&config.data_dir)?;
+
+    if configured.memory.is_some_and(|memory| memory.0 > limits.memory_bytes) {
+        let mib = limits.memory_bytes >> 20;
+        tracing::warn!(
+            "capacity.memory exceeds the {mib} MiB that are available to tasks after \
+             limits.memory_reserve"
+        );
+    }
+
+    Ok(ResourceAmounts {
+        cpu_millis: configured.cpu.map_or(machine_cpu_millis, |cpu| cpu.0),
+        memory_bytes: configured.memory.map_or(limits.memory_bytes, |memory| memory.0),
+        pids: configured.pids.unwrap_or(limits.pids),
+        disk_bytes: configured.disk.map_or(machine_disk_bytes, |disk| disk.0),
+    })
+}
+
+/// Returns the settings that must be the same on all nodes, by name.
+fn common_settings(config: &Config) -> BTreeMap<String, u32> {
+    let [first_id, vni, port] = COMMON_SETTINGS.map(String::from);
+    BTreeMap::from([
+        (first_id, config.first_id),
+        (vni, config.vxlan.vni),
+        (port, config.vxlan.port.into()),
+    ])
 }
 
 fn has_firewall() -> bool {

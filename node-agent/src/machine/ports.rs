@@ -26,17 +26,20 @@ impl Machine {
             ip == config.listen.ip()
                 || self.about.capabilities.addresses.iter().any(|network| network.addr() == ip)
         };
-        let daemons =
-            schedulers.iter().chain([&config.listen]).filter(|address| is_local(address.ip()));
-        let tcp = daemons.map(SocketAddr::port).chain(config.reserved_ports.iter().copied());
 
-        let wireguard =
-            (config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
-        let udp = [config.vxlan.port].into_iter().chain(wireguard);
+        let mut ports = BTreeSet::new();
+        for daemon in schedulers.iter().chain([&config.listen]) {
+            if is_local(daemon.ip()) {
+                ports.insert((Transport::Tcp, daemon.port()));
+            }
+        }
+        ports.extend(config.reserved_ports.iter().map(|port| (Transport::Tcp, *port)));
 
-        tcp.map(|port| (Transport::Tcp, port))
-            .chain(udp.map(|port| (Transport::Udp, port)))
-            .collect()
+        ports.insert((Transport::Udp, config.vxlan.port));
+        if config.encryption == super::Encryption::Wireguard {
+            ports.insert((Transport::Udp, WIREGUARD_PORT));
+        }
+        ports
     }
 
     /// The host's TCP and UDP ports that are reserved, or currently have a listener.
@@ -45,17 +48,19 @@ impl Machine {
         schedulers: &BTreeSet<SocketAddr>,
     ) -> Result<ListeningPortsResponse> {
         let resolver = self.network().ok().map(|network| network.spec().resolver);
-        let tcp = both_families(net::tcp(), net::tcp6())?
+        let tcp_sockets = both_families(net::tcp(), net::tcp6())?
             .map(|socket| (socket.local_address, socket.remote_address));
-        let udp = both_families(net::udp(), net::udp6())?
+        let udp_sockets = both_families(net::udp(), net::udp6())?
             .map(|socket| (socket.local_address, socket.remote_address));
 
         // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a
         // listener.
-        let udp = listening(udp, resolver).into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT);
+        let udp_ports = listening(udp_sockets, resolver)
+            .into_iter()
+            .filter(|port| *port < FIRST_EPHEMERAL_PORT);
         let mut ports = ListeningPortsResponse {
-            tcp: listening(tcp, resolver).into_iter().map(u32::from).collect(),
-            udp: udp.map(u32::from).collect(),
+            tcp: listening(tcp_sockets, resolver).into_iter().map(u32::from).collect(),
+            udp: udp_ports.map(u32::from).collect(),
         };
 
         for (transport, port) in self.reserved_ports(schedulers) {

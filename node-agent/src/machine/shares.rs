@@ -123,14 +123,17 @@ fn identify(table: &str, root: &Path, path: &Path) -> Option<String> {
 
     // The disks of different machines have the same names, so use the file system's ID.
     let source = if is_local {
-        format!("{:x}", rustix::fs::statvfs(root.join(path.strip_prefix("/").ok()?)).ok()?.f_fsid)
+        let path_in_root = root.join(path.strip_prefix("/").ok()?);
+        format!("{:x}", rustix::fs::statvfs(path_in_root).ok()?.f_fsid)
     } else {
         mount.source.to_owned()
     };
 
-    // NFS shows a bind mount's directory in its source, and other file systems in its root.
+    // NFS shows a bind mount's directory in its source, and other file systems in its root. So
+    // join the source, the root without its leading `/`, and the path below the mount point.
+    let below_mount_point = path.strip_prefix(&mount.point).ok()?;
     let mut dir = PathBuf::from(source);
-    dir.extend(mount.root.iter().skip(1).chain(path.strip_prefix(&mount.point).ok()?));
+    dir.extend(mount.root.iter().skip(1).chain(below_mount_point));
     Some(format!("{} {}", mount.fs_type, dir.display()))
 }
 

@@ -104,29 +104,36 @@ impl NodeConditions {
 
         let mut consecutive_failures = 0;
         loop {
-            let mut check = pin!(self.check(&probe));
+            let mut check = pin!(self.probe_once(&probe));
             let result = match timeout(hang_timeout, &mut check).await {
                 Ok(result) => result,
                 // Report the hang, but keep waiting: another attempt would only block another
                 // thread.
                 Err(_) => {
-                    self.record(&probe, Some(format!("{probe} hangs; see `dmesg`")));
+                    self.record_outcome(&probe, Some(format!("{probe} hangs; see `dmesg`")));
                     check.await
                 }
             };
 
-            consecutive_failures =
-                if result.is_ok() { 0 } else { FAILURES_MIN.min(consecutive_failures + 1) };
-            if result.is_ok() || consecutive_failures == FAILURES_MIN {
-                self.record(&probe, result.err().map(|error| format!("{error:#}")));
-                sleep(PROBE_INTERVAL).await;
-            } else {
-                sleep(RETRY_INTERVAL).await;
+            match result {
+                Ok(()) => {
+                    consecutive_failures = 0;
+                    self.record_outcome(&probe, None);
+                }
+                Err(error) => {
+                    consecutive_failures = FAILURES_MIN.min(consecutive_failures + 1);
+                    if consecutive_failures < FAILURES_MIN {
+                        sleep(RETRY_INTERVAL).await;
+                        continue;
+                    }
+                    self.record_outcome(&probe, Some(format!("{error:#}")));
+                }
             }
+            sleep(PROBE_INTERVAL).await;
         }
     }
 
-    async fn check(&self, probe: &NodeProbe) -> Result<()> {
+    async fn probe_once(&self, probe: &NodeProbe) -> Result<()> {
         let machine = &self.machine;
         match probe {
             NodeProbe::Disk => {
@@ -148,7 +155,8 @@ impl NodeConditions {
         }
     }
 
-    fn record(&self, probe: &NodeProbe, failure: Option<String>) {
+    /// Records a probe's `failure`, or with `None` its success.
+    fn record_outcome(&self, probe: &NodeProbe, failure: Option<String>) {
         let mut results = self.results.lock();
         if results.get(probe) == Some(&failure) {
             return;

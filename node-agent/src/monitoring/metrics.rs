@@ -86,8 +86,10 @@ impl Exporter {
             .initial_stream_window_size(limit);
 
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-        // `None` means that a request has arrived: finish answering it, and accept no other.
-        if requested.run_until_cancelled(connection.as_mut()).await.is_none() {
+        // Drive the connection until it ends, or until its first request has arrived.
+        let has_request = requested.run_until_cancelled(connection.as_mut()).await.is_none();
+        if has_request {
+            // Finish answering the request, and accept no other.
             connection.as_mut().graceful_shutdown();
             // A client's mistakes aren't worth a log line.
             let _ = connection.await;
@@ -106,7 +108,7 @@ impl Exporter {
             ));
         }
 
-        self.access.check(request.headers(), peer).await?;
+        self.access.authorize(request.headers(), peer).await?;
         let (_turn, exporter) = (self.turn.lock().await, self.clone());
         let scraped = self.machine.blocking(move |_| Ok(exporter.scrape())).await;
         scraped.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
@@ -115,9 +117,8 @@ impl Exporter {
     /// Returns the metrics of the node and its containers in Prometheus' text format.
     fn scrape(&self) -> String {
         let machine = &self.machine;
-        // `None` until the node's lease has been renewed for the first time.
-        let leader_silence_ms =
-            self.contact.current().renewed_ms.map(|_| self.contact.silence_ms());
+        let has_had_lease = self.contact.current().renewed_ms.is_some();
+        let leader_silence_ms = has_had_lease.then(|| self.contact.silence_ms());
         let mut scrape = Scrape::new(
             machine.credentials.certificate().map(|certificate| certificate.expires_ms),
         );
@@ -140,7 +141,7 @@ impl Exporter {
         let skips_frozen =
             leader_silence_ms.is_none_or(|silence_ms| silence_ms > CONTACT_AGE_MAX_MS);
         let assignment = self.node.assignment();
-        containers::add(&mut scrape, machine, &assignment, skips_frozen);
+        containers::add_containers(&mut scrape, machine, &assignment, skips_frozen);
         containers::add_volumes(&mut scrape, machine, &assignment);
 
         scrape.into_text()

@@ -13,7 +13,6 @@ use dray_host::clock::unix_ms;
 use dray_linux::clock::boot_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::{InstanceId, TaskId};
-use dray_model::spec::Container;
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories};
 use dray_runtime::CgroupUsage;
 use parking_lot::Mutex;
@@ -35,16 +34,27 @@ const SAMPLES_KEPT_MS: u64 = 3_600_000;
 const ALL_SAMPLES_KEPT_MS: u64 = 300_000;
 
 /// A sample of the kernel's CPU and memory usage counters, for the machine and for each container.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Counters {
     at_ms: u64,
-    /// For each task instance assigned to this node, the cgroup usage and CPU limit of its running
-    /// containers, by container index.
-    tasks: BTreeMap<InstanceId, BTreeMap<u32, (CgroupUsage, Option<u64>)>>,
-    /// The machine's idle CPU ticks and total CPU ticks.
-    ticks: (u64, u64),
+    /// The running containers of each task instance assigned to this node, by container index.
+    tasks: BTreeMap<InstanceId, BTreeMap<u32, ContainerCounters>>,
+    ticks: CpuTicks,
     volume_bytes: BTreeMap<TaskId, u64>,
     available_bytes: u64,
+}
+
+#[derive(Debug)]
+struct ContainerCounters {
+    usage: CgroupUsage,
+    cpu_limit_millis: Option<u64>,
+}
+
+/// The machine's CPU time since it booted.
+#[derive(Debug, Clone, Copy)]
+struct CpuTicks {
+    idle: u64,
+    total: u64,
 }
 
 /// The node's usage reports of the last hour, for charts. Each has its time in Unix milliseconds.
@@ -87,20 +97,17 @@ pub(crate) async fn run_sampler(
     histories: watch::Sender<UsageHistories>,
     samples: RecentSamples,
 ) {
-    // Until the first sample, `before.at_ms` is zero.
-    let mut before = Counters::default();
-    let mut has_new_tasks = true;
+    let mut previous: Option<Counters> = None;
+    // Rates need two samples, so the first sample of the node or of a task is followed up soon.
+    let mut needs_second_sample = false;
     loop {
+        // The loop runs at the fast interval, but usually samples only at the report interval.
         let assignment = node.assignment();
-        // The loop runs at the fast interval, but usually samples only at the report interval. The
-        // margin of half a step picks the step that is nearest to the due time.
-        let has_same_tasks = assignment.tasks.keys().eq(before.tasks.keys().map(|id| &id.task));
-        let is_due = has_new_tasks
-            || !has_same_tasks
-            || boot_ms() + FAST_INTERVAL_MS / 2 >= before.at_ms + REPORT_INTERVAL_MS;
+        let is_due = needs_second_sample
+            || previous.as_ref().is_none_or(|previous| is_outdated(previous, &assignment));
         let sampled = machine.blocking(move |machine| {
             if is_due || is_memory_high(machine) {
-                read(machine, &assignment).map(Some)
+                read_counters(machine, &assignment).map(Some)
             } else {
                 Ok(None)
             }
@@ -108,22 +115,19 @@ pub(crate) async fn run_sampler(
 
         match sampled.await {
             Ok(Some(now)) => {
-                // Rates need two samples, so a task that has just started is sampled again soon.
-                has_new_tasks = before.at_ms == 0
-                    || now.tasks.iter().any(|(id, running)| {
-                        !running.is_empty() && before.tasks.get(id).is_none_or(BTreeMap::is_empty)
-                    });
+                needs_second_sample =
+                    previous.as_ref().is_none_or(|before| has_started_task(before, &now));
 
-                if before.at_ms > 0 {
+                if let Some(before) = &previous {
                     let is_migrating = !node.assignment().migrations.is_empty();
                     histories.send_modify(|histories| {
-                        record(&machine, histories, (&before, &now), is_migrating)
+                        record_usage(&machine, histories, before, &now, is_migrating)
                     });
                     samples.push(histories.borrow().last(), unix_ms());
                 }
-
-                before = now;
+                previous = Some(now);
             }
+            // No sample was due.
             Ok(None) => {}
             Err(error) => tracing::warn!("failed to measure usage: {error:#}"),
         }
@@ -132,8 +136,22 @@ pub(crate) async fn run_sampler(
     }
 }
 
+/// Whether the node has other tasks than in the `previous` sample, or the report interval is over.
+fn is_outdated(previous: &Counters, assignment: &Assignment) -> bool {
+    let has_same_tasks = assignment.tasks.keys().eq(previous.tasks.keys().map(|id| &id.task));
+    // The margin of half a step picks the step that is nearest to the due time.
+    !has_same_tasks || boot_ms() + FAST_INTERVAL_MS / 2 >= previous.at_ms + REPORT_INTERVAL_MS
+}
+
+/// Whether a task has running containers `now`, but had none `before`.
+fn has_started_task(before: &Counters, now: &Counters) -> bool {
+    now.tasks.iter().any(|(id, running)| {
+        !running.is_empty() && before.tasks.get(id).is_none_or(BTreeMap::is_empty)
+    })
+}
+
 /// Imports the usage histories of tasks that have migrated to this node.
-pub(crate) fn adopt(histories: &watch::Sender<UsageHistories>, arrived: UsageHistories) {
+pub(crate) fn adopt_histories(histories: &watch::Sender<UsageHistories>, arrived: UsageHistories) {
     histories.send_if_modified(|own| {
         for (task, mut history) in arrived.tasks {
             if let Some(own) = own.tasks.get_mut(&task) {
@@ -151,60 +169,56 @@ fn is_memory_high(machine: &Machine) -> bool {
 }
 
 /// Samples the counters of the machine and of the assigned tasks' running containers.
-fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
+fn read_counters(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
     let mut tasks = BTreeMap::new();
     let mut volume_bytes = BTreeMap::new();
     for task in assignment.tasks.values() {
         let id = task.instance();
-        let usage_if_running = |(member, container): (InstanceContainer, &Container)| {
-            let usage = machine.cgroup(&member).usage().ok().filter(|usage| usage.pids > 0)?;
-            Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
-        };
-        let containers = InstanceContainer::containers(&id, task);
-        tasks.insert(id, containers.into_iter().filter_map(usage_if_running).collect());
+        let mut running = BTreeMap::new();
+        for (member, container) in InstanceContainer::containers(&id, task) {
+            if let Ok(usage) = machine.cgroup(&member).usage()
+                && usage.pids > 0
+            {
+                let cpu_limit_millis = container.resources.limits.cpu.map(|limit| limit.0);
+                running.insert(member.number, ContainerCounters { usage, cpu_limit_millis });
+            }
+        }
+        tasks.insert(id, running);
 
         let volumes = task.volumes.iter().map(|volume| local_volume(machine, &volume.dir));
         volume_bytes.insert(task.task.clone(), volumes.map(|local| local.used_bytes()).sum());
     }
 
+    let ticks = read_cpu_ticks()?;
+    let available_bytes = Meminfo::current()
+        .context("failed to read /proc/meminfo")?
+        .mem_available
+        .unwrap_or(u64::MAX);
+
+    Ok(Counters { at_ms: boot_ms(), tasks, volume_bytes, ticks, available_bytes })
+}
+
+fn read_cpu_ticks() -> Result<CpuTicks> {
     let cpu = KernelStats::current().context("failed to read /proc/stat")?.total;
     let idle = cpu.idle + cpu.iowait.unwrap_or(0);
     let busy = cpu.user
         + cpu.nice
         + cpu.system
         + [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum::<u64>();
-    let available_bytes = Meminfo::current()
-        .context("failed to read /proc/meminfo")?
-        .mem_available
-        .unwrap_or(u64::MAX);
-
-    Ok(Counters {
-        at_ms: boot_ms(),
-        tasks,
-        volume_bytes,
-        ticks: (idle, idle + busy),
-        available_bytes,
-    })
+    Ok(CpuTicks { idle, total: idle + busy })
 }
 
 /// Computes the usage between two samples, and adds it to `histories`.
-fn record(
+fn record_usage(
     machine: &Machine,
     histories: &mut UsageHistories,
-    (before, now): (&Counters, &Counters),
+    before: &Counters,
+    now: &Counters,
     is_migrating: bool,
 ) {
     let mut usage = NodeUsage::default();
-    for (id, containers) in &now.tasks {
-        // Only a container that is in both samples has rates.
-        let mut container_usages = Vec::new();
-        for (number, (later, limit)) in containers {
-            if let Some((earlier, _)) = before.tasks.get(id).and_then(|task| task.get(number)) {
-                container_usages.push(rates(earlier, later, *limit, now.at_ms - before.at_ms));
-            }
-        }
-
-        let used = match container_usages.into_iter().reduce(combine) {
+    for id in now.tasks.keys() {
+        let used = match task_rates(id, before, now) {
             Some(used) => used,
             // A restarting task keeps its history and counts as using nothing in the meantime.
             None if histories.tasks.contains_key(&id.task) => TaskUsage::default(),
@@ -230,6 +244,21 @@ fn record(
     histories.tasks.retain(|task, _| usage.tasks.contains_key(task));
 
     histories.record(&usage, machine.about.capacity, unix_ms());
+}
+
+/// Computes a task's usage from those of its containers that are in both samples. Returns `None` if
+/// there are none.
+fn task_rates(id: &InstanceId, before: &Counters, now: &Counters) -> Option<TaskUsage> {
+    let earlier_containers = before.tasks.get(id)?;
+    let elapsed_ms = now.at_ms - before.at_ms;
+
+    let mut usages = Vec::new();
+    for (number, later) in now.tasks.get(id)? {
+        if let Some(earlier) = earlier_containers.get(number) {
+            usages.push(rates(&earlier.usage, &later.usage, later.cpu_limit_millis, elapsed_ms));
+        }
+    }
+    usages.into_iter().reduce(combine)
 }
 
 /// Computes how much of the node's capacity goes to steal time and to processes outside of tasks.
@@ -311,9 +340,9 @@ fn combine(one: TaskUsage, other: TaskUsage) -> TaskUsage {
 }
 
 /// Returns how much of the capacity that tasks haven't used wasn't idle either.
-fn unavailable_millis(unused_millis: u64, cpus: u32, before: (u64, u64), now: (u64, u64)) -> u64 {
-    let idle_ticks = now.0.saturating_sub(before.0);
-    let all_ticks = now.1.saturating_sub(before.1);
+fn unavailable_millis(unused_millis: u64, cpus: u32, before: CpuTicks, now: CpuTicks) -> u64 {
+    let idle_ticks = now.idle.saturating_sub(before.idle);
+    let all_ticks = now.total.saturating_sub(before.total);
 
     unused_millis.saturating_sub(u64::from(cpus) * 1000 * idle_ticks / all_ticks.max(1))
 }
@@ -325,8 +354,14 @@ mod tests {
     /// Of four CPUs, the node offers two, and its tasks use one.
     #[test]
     fn stolen_cpu_counts_once_the_rest_of_the_machine_is_busy() {
-        let unavailable =
-            [300, 100, 50, 0].map(|idle| unavailable_millis(1000, 4, (0, 0), (idle, 400)));
+        let unavailable = [300, 100, 50, 0].map(|idle| {
+            unavailable_millis(
+                1000,
+                4,
+                CpuTicks { idle: 0, total: 0 },
+                CpuTicks { idle, total: 400 },
+            )
+        });
         assert_eq!(unavailable, [0, 0, 500, 1000]);
     }
 }

@@ -64,6 +64,7 @@ pub(crate) async fn run_resolver(
         network,
         map: EndpointMap::new(network.spec().underlay, network.endpoints().await),
         pending: PendingLookups::default(),
+        lookup_counts: BTreeMap::new(),
         subscription: None,
         catalog,
         partial_change: None,
@@ -79,29 +80,20 @@ pub(crate) async fn run_resolver(
     lookup_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     idle_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    // The lookups of each sender in the current interval, for the rate limit.
-    let mut lookup_counts: BTreeMap<Option<Ipv4Addr>, u32> = BTreeMap::new();
     // Make the loop apply the current assignment first.
     assignment.mark_changed();
     loop {
         // All arms are cancel-safe: each either only waits, or consumes its whole result at once.
         tokio::select! {
-            miss = kernel_misses.next() => {
-                let miss = miss?;
-                let count = lookup_counts.entry(miss.sender()).or_default();
-                *count += 1;
-                if *count <= MAX_LOOKUPS_PER_INTERVAL {
-                    resolver.handle_lookup(miss).await;
-                }
-            }
+            miss = kernel_misses.next() => resolver.handle_lookup_within_limit(miss?).await,
             Some(event) = events.recv() => resolver.handle_event(event).await,
             changed = assignment.changed() => {
                 changed.context("the agent's main loop (node actor) has exited")?;
                 let assignment = assignment.borrow_and_update().clone();
-                resolver.assign(&assignment).await;
+                resolver.apply_assignment(&assignment).await;
             }
             _ = lookup_check.tick() => {
-                lookup_counts.clear();
+                resolver.lookup_counts.clear();
                 resolver.check_pending_lookups().await;
             }
             _ = idle_scan.tick() => resolver.unsubscribe_idle().await,
@@ -117,6 +109,8 @@ struct EndpointResolver<'a> {
     network: &'a NodeNetwork,
     map: EndpointMap,
     pending: PendingLookups,
+    /// The lookups of each sender in the current interval, for the rate limit.
+    lookup_counts: BTreeMap<Option<Ipv4Addr>, u32>,
     /// The subscription to endpoint locations on the current scheduler, and when it was
     /// established.
     subscription: Option<(SubscriptionHandle, Instant)>,
@@ -130,7 +124,7 @@ struct EndpointResolver<'a> {
 }
 
 impl EndpointResolver<'_> {
-    async fn assign(&mut self, assignment: &Assignment) {
+    async fn apply_assignment(&mut self, assignment: &Assignment) {
         let changed = self.map.assign(assignment);
         let generation = assignment.position.map(|position| position.generation);
         if std::mem::replace(&mut self.cluster_generation, generation)
@@ -142,6 +136,15 @@ impl EndpointResolver<'_> {
             self.subscription = None;
         }
         self.sync_addresses(changed).await;
+    }
+
+    /// Ignores the lookup if its sender has exceeded [`MAX_LOOKUPS_PER_INTERVAL`].
+    async fn handle_lookup_within_limit(&mut self, miss: EndpointMiss) {
+        let count = self.lookup_counts.entry(miss.sender()).or_default();
+        *count += 1;
+        if *count <= MAX_LOOKUPS_PER_INTERVAL {
+            self.handle_lookup(miss).await;
+        }
     }
 
     /// Handles a lookup from a local sender for an address that the kernel can't resolve.

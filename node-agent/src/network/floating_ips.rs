@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use dray_model::assignment::{MigrationAssignment, TaskAssignment};
+use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::{InstanceId, MigrationId, NodeName, TaskId};
 use dray_model::migration::Side;
@@ -35,6 +35,9 @@ const ANNOUNCEMENTS: u32 = 5;
 /// Interval between announcements, and between checks of the lease.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maps each local or incoming instance that has a floating IP, and that IP, to the task's own IP.
+type LocalAddresses = BTreeMap<(InstanceId, FloatingIp), Ipv4Addr>;
 
 /// Serves the floating IPs. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -136,20 +139,8 @@ impl FloatingIps {
 
         loop {
             let assigned = assignment.borrow_and_update().clone();
-            let local: BTreeMap<_, _> = assigned
-                .owned_and_incoming()
-                .filter_map(|task| Some(((task.instance(), task.floating_ip?), task.ip)))
-                .collect();
-            // Dropping a responder's handle stops it.
-            responders.retain(|key, _| local.contains_key(key));
-
-            for key in local.keys() {
-                let respond = || {
-                    AbortOnDropHandle::new(tokio::spawn(self.clone().respond(key.0.clone(), key.1)))
-                };
-                responders.entry(key.clone()).or_insert_with(respond);
-            }
-
+            let local = local_addresses(&assigned);
+            self.sync_responders(&local, &mut responders);
             if let Err(error) = self.sync_routes(&catalog, &local, &mut applied_routes).await {
                 tracing::error!("failed to update the routes to floating IPs: {error:#}");
             }
@@ -166,15 +157,31 @@ impl FloatingIps {
         }
     }
 
-    /// Routes each floating IP to its task's IP. `local` maps this node's instances and their
-    /// floating IPs to the tasks' IPs. `applied` is `None` while the kernel's routes are unknown.
+    /// Makes `responders` run exactly one ARP responder for each of the `local` addresses.
+    fn sync_responders(
+        &self,
+        local: &LocalAddresses,
+        responders: &mut BTreeMap<(InstanceId, FloatingIp), AbortOnDropHandle<()>>,
+    ) {
+        // Dropping a responder's handle stops it.
+        responders.retain(|key, _| local.contains_key(key));
+
+        for (id, ip) in local.keys() {
+            responders.entry((id.clone(), *ip)).or_insert_with(|| {
+                AbortOnDropHandle::new(tokio::spawn(self.clone().respond(id.clone(), *ip)))
+            });
+        }
+    }
+
+    /// Routes each floating IP to its task's IP. `applied` is `None` while the kernel's routes are
+    /// unknown.
     ///
     /// An address is routed only once its task has passed [`check_unused`], so that a pool that
     /// contains a router's address doesn't cut the nodes off.
     async fn sync_routes(
         &self,
         catalog: &Catalog,
-        local: &BTreeMap<(InstanceId, FloatingIp), Ipv4Addr>,
+        local: &LocalAddresses,
         applied: &mut Option<BTreeMap<Ipv4Addr, Ipv4Addr>>,
     ) -> Result<()> {
         let network = self.machine.network()?;
@@ -185,8 +192,9 @@ impl FloatingIps {
             catalog.floating_ips().map(|(address, task_ip, _)| (address, task_ip)).collect();
 
         for ((id, ip), task_ip) in local {
-            // `Some` means that the instance has a veth pair, which it gets only after that check.
-            if network.is_unblocked(&id.to_string()).await?.is_some() {
+            // An instance gets its veth pair only after `check_unused`.
+            let has_veth = network.is_unblocked(&id.to_string()).await?.is_some();
+            if has_veth {
                 wanted.insert(ip.address, *task_ip);
             }
         }
@@ -228,13 +236,17 @@ impl FloatingIps {
             // due.
             let requester = tokio::select! {
                 requester = responder.next_request() => Some(requester?),
-                changed = veths.changed() =>
-                    changed.map(|()| None).map_err(|error| anyhow!(error))?,
+                changed = veths.changed() => {
+                    changed.map_err(|error| anyhow!(error))?;
+                    None
+                }
                 _ = ticks.tick() => None,
             };
 
             let is_unblocked = network.is_unblocked(&id.to_string()).await? == Some(true);
-            // Nothing is awaited between these checks and the answer.
+
+            // Nothing is awaited between these checks and the answer, and `yielded` stays locked,
+            // so that no answer follows a take-over.
             let assignment = self.node.assignment();
             let yielded = self.yielded.lock();
             let latest_migration =
@@ -246,14 +258,13 @@ impl FloatingIps {
 
             let serves =
                 holds_address && self.node.task(id).is_ok_and(|task| self.has_lease(&task));
-            match (serves, requester) {
-                (false, _) => announced = 0,
-                (true, Some(requester)) => responder.reply(requester)?,
-                (true, None) if announced < ANNOUNCEMENTS => {
-                    responder.announce()?;
-                    announced += 1;
-                }
-                (true, None) => {}
+            if !serves {
+                announced = 0;
+            } else if let Some(requester) = requester {
+                responder.reply(requester)?;
+            } else if announced < ANNOUNCEMENTS {
+                responder.announce()?;
+                announced += 1;
             }
         }
     }
@@ -261,4 +272,14 @@ impl FloatingIps {
     fn has_lease(&self, task: &TaskAssignment) -> bool {
         !task.on_node_loss.is_leased() || self.contact.is_valid(task.lease_ms)
     }
+}
+
+fn local_addresses(assignment: &Assignment) -> LocalAddresses {
+    let mut local = BTreeMap::new();
+    for task in assignment.owned_and_incoming() {
+        if let Some(floating_ip) = task.floating_ip {
+            local.insert((task.instance(), floating_ip), task.ip);
+        }
+    }
+    local
 }

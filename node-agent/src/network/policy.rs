@@ -107,7 +107,8 @@ impl PolicyEnforcer {
         id: &InstanceId,
         task: &TaskAssignment,
     ) -> Result<()> {
-        // The tasks of an isolated namespace admit their own namespace by name.
+        // Some tasks must be in the catalog before they start: those with host aliases, and those
+        // of an isolated namespace, which can be told by their own namespace in `allow_from`.
         let own_namespace = Peer::Namespace(id.task.namespace().into());
         let is_isolated =
             task.network.allow_from.as_ref().is_some_and(|peers| peers.contains(&own_namespace));
@@ -176,35 +177,11 @@ impl PolicyEnforcer {
                 tracing::error!("failed to update service IPs: {:#}", anyhow!(error));
             }
 
-            let host = rules::HostPolicy {
-                allow_node_access: machine.config.open_nodes,
-                allow_metadata: machine.config.open_metadata,
-                reserved_ports: machine.reserved_ports(&assigned.schedulers),
-            };
-            let wanted = compute_rules(assigned.clone(), catalog.clone(), host).await?;
-            // Update the firewall. A change that only removes migrated tasks may be put off.
-            applied.migrated.extend(rules::migrated_away(&assigned));
-
-            if applied.is_reload_due(&wanted, Instant::now()) {
-                applied.rules = self.apply_firewall(&machine, applied.rules.take(), wanted).await;
-            }
-
+            self.update_firewall(&machine, &assigned, &catalog, &mut applied).await?;
             // A stopping task waits until the nodes have applied a catalog that no longer routes to
             // it.
             self.deregistration.record_applied(&catalog);
-            // The WireGuard peers and the MTU depend only on the cluster's nodes.
-            if applied.nodes.as_ref() != Some(&catalog.nodes) {
-                match sync_encryption(&machine, &catalog).await {
-                    Ok(()) => applied.nodes = Some(catalog.nodes.clone()),
-                    Err(error) => tracing::error!("failed to configure WireGuard peers: {error:#}"),
-                }
-
-                if let Some(mtu) = rules::mtu(&catalog)
-                    && let Err(error) = connections::set_mtu(&machine, assigned, mtu).await
-                {
-                    tracing::error!("failed to set the containers' MTU to {mtu}: {error:#}");
-                }
-            }
+            apply_node_changes(&machine, assigned, &catalog, &mut applied).await;
 
             tokio::select! {
                 // Both watch arms are cancel-safe: the channel stays marked as changed.
@@ -218,6 +195,29 @@ impl PolicyEnforcer {
         }
     }
 
+    /// Computes the firewall rules, and installs them if they have changed. A change that only
+    /// removes migrated tasks may be put off until `applied.reload_at`.
+    async fn update_firewall(
+        &self,
+        machine: &Machine,
+        assigned: &Arc<Assignment>,
+        catalog: &Arc<catalog::Catalog>,
+        applied: &mut AppliedState,
+    ) -> Result<()> {
+        let host = rules::HostPolicy {
+            allow_node_access: machine.config.open_nodes,
+            allow_metadata: machine.config.open_metadata,
+            reserved_ports: machine.reserved_ports(&assigned.schedulers),
+        };
+        let wanted = compute_rules(assigned.clone(), catalog.clone(), host).await?;
+
+        applied.migrated.extend(rules::migrated_away(assigned));
+        if applied.is_reload_due(&wanted, Instant::now()) {
+            applied.rules = self.apply_firewall(machine, applied.rules.take(), wanted).await;
+        }
+        Ok(())
+    }
+
     /// Replaces the firewall rules `before` with `rules`, and tells the containers that wait for
     /// them. Returns the rules if the kernel accepted them.
     async fn apply_firewall(
@@ -227,22 +227,51 @@ impl PolicyEnforcer {
         rules: FirewallRules,
     ) -> Option<FirewallRules> {
         let apply = move |machine: &Machine| {
-            Ok(machine.network()?.update_firewall(before.as_ref(), &rules).map(|()| rules)?)
+            machine.network()?.update_firewall(before.as_ref(), &rules)?;
+            anyhow::Ok(rules)
         };
-        let applied = machine.blocking(apply).await;
-        let failure = applied.as_ref().err().map(|error| format!("{error:#}"));
-        let rules = applied.ok();
 
-        if let Some(failure) = &failure {
-            tracing::error!(
-                "failed to install firewall rules, so this node's containers are not isolated \
-                 from each other: {failure}"
-            );
+        match machine.blocking(apply).await {
+            Ok(rules) => {
+                let instances = rules.instances.keys().cloned().collect();
+                self.firewall.send_replace(FirewallStatus { instances, failure: None });
+                Some(rules)
+            }
+            Err(error) => {
+                let failure = format!("{error:#}");
+                tracing::error!(
+                    "failed to install firewall rules, so this node's containers are not isolated \
+                     from each other: {failure}"
+                );
+                let status = FirewallStatus { instances: BTreeSet::new(), failure: Some(failure) };
+                self.firewall.send_replace(status);
+                None
+            }
         }
+    }
+}
 
-        let instances = rules.iter().flat_map(|rules| rules.instances.keys().cloned()).collect();
-        self.firewall.send_replace(FirewallStatus { instances, failure });
-        rules
+/// Updates the WireGuard peers and the containers' MTU, which depend only on the cluster's nodes,
+/// if those have changed.
+async fn apply_node_changes(
+    machine: &Machine,
+    assigned: Arc<Assignment>,
+    catalog: &catalog::Catalog,
+    applied: &mut AppliedState,
+) {
+    if applied.nodes.as_ref() == Some(&catalog.nodes) {
+        return;
+    }
+
+    match sync_encryption(machine, catalog).await {
+        Ok(()) => applied.nodes = Some(catalog.nodes.clone()),
+        Err(error) => tracing::error!("failed to configure WireGuard peers: {error:#}"),
+    }
+
+    if let Some(mtu) = rules::mtu(catalog)
+        && let Err(error) = connections::set_mtu(machine, assigned, mtu).await
+    {
+        tracing::error!("failed to set the containers' MTU to {mtu}: {error:#}");
     }
 }
 

@@ -28,7 +28,7 @@ use crate::lifecycle::{
 };
 use crate::machine::Machine;
 use crate::probe::task_health;
-use crate::receive::fetch;
+use crate::receive::spawn_postcopy_fetch;
 use crate::send::lift_throttle;
 
 /// Failure message for operations that an agent restart interrupted.
@@ -40,30 +40,32 @@ const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const REINSPECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Inspects the containers of every task on this node and returns the observed state.
-pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Result<ObservedState> {
+pub(crate) async fn adopt(
+    context: &ActionContext,
+    assignment: &Assignment,
+) -> Result<ObservedState> {
     // Include sidecars: the previous agent may have died while replacing their main container.
     let mut ids = BTreeSet::new();
-    for name in parts.lifecycle.machine.runtime.list().context("failed to list containers")? {
+    for name in context.lifecycle.machine.runtime.list().context("failed to list containers")? {
         match instance_of(name.as_str()) {
-            Some(id) => ids.extend([id]),
+            Some(id) => {
+                ids.insert(id);
+            }
             None => {
                 tracing::warn!("ignoring container {name}: its name is not a valid instance ID")
             }
         }
     }
 
-    let instances = join_all(ids.iter().map(|id| inspect(parts, id, assignment))).await;
+    let instances = join_all(ids.iter().map(|id| inspect(context, id, assignment))).await;
     let observed = ObservedState { instances: ids.iter().cloned().zip(instances).collect() };
+
     // Release the links and volumes of instances whose containers no longer exist.
-    sweep_links(&parts.lifecycle.machine, &observed).await;
+    sweep_links(&context.lifecycle.machine, &observed).await;
 
     let kept_volumes = assignment.volumes.keys().cloned().collect();
-    if let Err(error) = parts
-        .lifecycle
-        .machine
-        .blocking(move |machine| close_volumes_except(machine, &ids, &kept_volumes))
-        .await
-    {
+    let close_others = move |machine: &Machine| close_volumes_except(machine, &ids, &kept_volumes);
+    if let Err(error) = context.lifecycle.machine.blocking(close_others).await {
         tracing::warn!("failed to release the volumes of removed containers: {error:#}");
     }
 
@@ -73,24 +75,25 @@ pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Res
 /// Determines a task instance's state from its containers' shims. If that is inconclusive, the
 /// agent's main loop is notified later to inspect it again.
 pub(crate) async fn inspect(
-    parts: &ActionContext,
+    context: &ActionContext,
     id: &InstanceId,
     assignment: &Assignment,
 ) -> Instance {
-    let machine = &parts.lifecycle.machine;
+    let machine = &context.lifecycle.machine;
     let found =
         async { anyhow::Ok((find(machine, id).await?, sidecar_states(machine, id).await?)) };
     let mut instance = match timeout(SHIM_REPLY_TIMEOUT, found).await {
         Ok(Ok((Adopted::Live(container, state), sidecars))) => {
-            live(parts, id, &container, &merge_states(*state, &sidecars), assignment)
+            let task_state = merge_states(*state, &sidecars);
+            adopt_live(context, id, &container, &task_state, assignment)
         }
-        Ok(Ok((Adopted::Dead(state), _))) => dead(state.as_deref()),
-        Ok(Err(error)) => failed(format!("{error:#}")),
-        Err(_) => unknown(parts, id),
+        Ok(Ok((Adopted::Dead(state), _))) => exited_instance(state.as_deref()),
+        Ok(Err(error)) => failed_instance(format!("{error:#}")),
+        Err(_timeout) => inspect_again_later(context, id),
     };
 
-    // Sidecars that have outlived their main container aren't adopted. If a sidecar or the agent
-    // has ended the task, that is the exit to report.
+    // Sidecars that have outlived their main container are killed, not adopted. If a sidecar or the
+    // agent has ended the task, that is the exit to report.
     if matches!(instance.stage, InstanceStage::Exited | InstanceStage::Failed) {
         kill_sidecars(machine, id);
         if let Some(cause) = exit_cause(machine, id) {
@@ -143,8 +146,8 @@ fn merge_states(mut main: ShimState, sidecars: &[Option<ShimState>]) -> ShimStat
 
 /// Marks a task instance's state as unknown and schedules another inspection. No action may be
 /// taken on the instance until then.
-fn unknown(parts: &ActionContext, id: &InstanceId) -> Instance {
-    let lifecycle = parts.lifecycle.clone();
+fn inspect_again_later(context: &ActionContext, id: &InstanceId) -> Instance {
+    let lifecycle = context.lifecycle.clone();
     let id = id.clone();
     tokio::spawn(async move {
         tokio::time::sleep(REINSPECT_DELAY).await;
@@ -158,8 +161,8 @@ fn unknown(parts: &ActionContext, id: &InstanceId) -> Instance {
 /// Starts watching a task whose main container's shim responds, and returns its observed state.
 /// `state` is merged from all its containers. Its `held` is the CRIU hook in which a restore waits;
 /// at `PostRestore` the processes are complete, and wait for the commit.
-fn live(
-    parts: &ActionContext,
+fn adopt_live(
+    context: &ActionContext,
     id: &InstanceId,
     container: &Container,
     state: &ShimState,
@@ -168,65 +171,92 @@ fn live(
     if state.phase == ContainerPhase::Restoring && state.held.is_none() {
         // CRIU continues without the agent. Soon it will either wait in its last hook, or the
         // container will be running.
-        return unknown(parts, id);
+        return inspect_again_later(context, id);
     }
 
-    // A start or restore that was interrupted earlier counts as failed, so its sidecars need no
-    // watchers.
-    let is_started =
-        state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore);
-    let mut watched = if is_started { watch_sidecars(&parts.lifecycle, id) } else { Ok(()) };
-    if state.phase != ContainerPhase::Exited {
-        watched =
-            watched.and_then(|()| watch(parts.lifecycle.clone(), id.clone(), container).map(drop));
-    }
-
-    if let Err(error) = watched {
+    if let Err(error) = watch_containers(context, id, container, state) {
         tracing::warn!(instance = %id, "{error:#}");
-        return unknown(parts, id);
+        return inspect_again_later(context, id);
     }
 
     // The previous agent may have died while it throttled the task for a pre-copy. A container that
     // CRIU is restoring gets its limits when it resumes.
     if state.held.is_none()
-        && let Err(error) = lift_throttle(&parts.lifecycle.machine, id)
+        && let Err(error) = lift_throttle(&context.lifecycle.machine, id)
     {
         tracing::warn!(instance = %id, "{error:#}");
     }
 
-    let mut instance = match state.phase {
-        ContainerPhase::Running if recover_pause(&parts.lifecycle.machine, id, state.paused) => {
-            Instance { pause: PauseState::On, ..Instance::new(InstanceStage::Running, unix_ms()) }
-        }
-        // The container was frozen for a migration or checkpoint. The leader's next assignment
-        // decides whether it is thawed.
-        ContainerPhase::Running if state.paused => Instance::new(InstanceStage::Frozen, unix_ms()),
-        ContainerPhase::Running => {
-            Instance::new(InstanceStage::Running, state.started_at_ms.unwrap_or_else(unix_ms))
-        }
-        ContainerPhase::Restoring if state.held == Some(RestoreHook::PostRestore) => {
-            target(InstanceStage::Held, id, assignment, None)
-        }
-        ContainerPhase::Restoring | ContainerPhase::Prepared | ContainerPhase::Empty => {
-            target(InstanceStage::Broken, id, assignment, Some(AGENT_RESTARTED))
-        }
-        ContainerPhase::Created => failed(AGENT_RESTARTED.into()),
-        ContainerPhase::Exited => dead(Some(state)),
-    };
-    instance.health = task_health(&parts.lifecycle.machine, id);
+    let mut instance = instance_in_phase(&context.lifecycle.machine, id, state, assignment);
+    instance.health = task_health(&context.lifecycle.machine, id);
     instance.filling = state.loading_pages;
     instance.has_run |= state.phase == ContainerPhase::Running;
 
     // Continue an interrupted post-copy.
     if state.loading_pages {
-        fetch(&parts.target, id);
+        spawn_postcopy_fetch(&context.target, id);
     }
 
     instance
 }
 
+/// Starts the threads that watch a task's containers, unless they have nothing to watch.
+fn watch_containers(
+    context: &ActionContext,
+    id: &InstanceId,
+    main: &Container,
+    state: &ShimState,
+) -> Result<()> {
+    // A start or restore that was interrupted earlier counts as failed, so its sidecars need no
+    // watchers.
+    let is_started =
+        state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore);
+    if is_started {
+        watch_sidecars(&context.lifecycle, id)?;
+    }
+
+    if state.phase != ContainerPhase::Exited {
+        watch(context.lifecycle.clone(), id.clone(), main)?;
+    }
+    Ok(())
+}
+
+/// Returns the observed state that follows from the phase of a task's containers. Also completes a
+/// pause that the previous agent has begun.
+fn instance_in_phase(
+    machine: &Machine,
+    id: &InstanceId,
+    state: &ShimState,
+    assignment: &Assignment,
+) -> Instance {
+    match state.phase {
+        ContainerPhase::Running => {
+            let is_paused_by_user = recover_pause(machine, id, state.paused);
+            if is_paused_by_user {
+                let running = Instance::new(InstanceStage::Running, unix_ms());
+                Instance { pause: PauseState::On, ..running }
+            } else if state.paused {
+                // The container was frozen for a migration or checkpoint. The leader's next
+                // assignment decides whether it is thawed.
+                Instance::new(InstanceStage::Frozen, unix_ms())
+            } else {
+                Instance::new(InstanceStage::Running, state.started_at_ms.unwrap_or_else(unix_ms))
+            }
+        }
+        // The restore is complete, and waits for the commit.
+        ContainerPhase::Restoring if state.held == Some(RestoreHook::PostRestore) => {
+            incoming_instance(InstanceStage::Held, id, assignment, None)
+        }
+        ContainerPhase::Restoring | ContainerPhase::Prepared | ContainerPhase::Empty => {
+            incoming_instance(InstanceStage::Broken, id, assignment, Some(AGENT_RESTARTED))
+        }
+        ContainerPhase::Created => failed_instance(AGENT_RESTARTED.into()),
+        ContainerPhase::Exited => exited_instance(Some(state)),
+    }
+}
+
 /// The observed state of a task instance that was migrating to this node when the agent restarted.
-fn target(
+fn incoming_instance(
     stage: InstanceStage,
     id: &InstanceId,
     assignment: &Assignment,
@@ -242,8 +272,8 @@ fn target(
 }
 
 /// The observed state of a task instance whose container, or its shim (parent process), has exited.
-fn dead(state: Option<&ShimState>) -> Instance {
-    let Some(state) = state else { return failed(AGENT_RESTARTED.into()) };
+fn exited_instance(state: Option<&ShimState>) -> Instance {
+    let Some(state) = state else { return failed_instance(AGENT_RESTARTED.into()) };
     let (exit, reason) = exit_info(state.exit.clone());
     let mut instance = Instance::new(InstanceStage::Exited, exit.at_ms);
     instance.last_exit = Some(exit);
@@ -253,7 +283,7 @@ fn dead(state: Option<&ShimState>) -> Instance {
     instance
 }
 
-fn failed(message: String) -> Instance {
+fn failed_instance(message: String) -> Instance {
     Instance { message, ..Instance::new(InstanceStage::Failed, unix_ms()) }
 }
 

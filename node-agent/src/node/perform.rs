@@ -54,11 +54,12 @@ pub(crate) fn name(action: &InstanceAction) -> &'static str {
 /// Performs a reconciler action on a task instance and reports the outcome to the node actor (the
 /// agent's main loop).
 pub(crate) async fn perform(
-    parts: ActionContext,
+    context: ActionContext,
     id: InstanceId,
     action: InstanceAction,
     cancel: CancellationToken,
 ) {
+    // These actions may free the buffers of a migration or checkpoint.
     let may_end_transfer = matches!(
         action,
         InstanceAction::Release
@@ -68,54 +69,44 @@ pub(crate) async fn perform(
     );
 
     let event = match action {
-        InstanceAction::Start(task) => start_and_report(&parts, &id, &task, &cancel).await,
+        InstanceAction::Start(task) => start_and_report(&context, &id, &task, &cancel).await,
         InstanceAction::StopSidecar(name) => {
-            cancel.run_until_cancelled(lifecycle::stop_sidecar(&parts.lifecycle, &id, &name)).await;
-            Some(InstanceEvent::SidecarHandled)
-        }
-        InstanceAction::StartSidecar(task, name) => {
             cancel
-                .run_until_cancelled(lifecycle::restart_sidecar(
-                    &parts.lifecycle,
-                    &id,
-                    &task,
-                    &name,
-                ))
+                .run_until_cancelled(lifecycle::stop_sidecar(&context.lifecycle, &id, &name))
                 .await;
             Some(InstanceEvent::SidecarHandled)
         }
-        InstanceAction::Prepare(migration) => {
-            let prepare =
-                lifecycle::prepare(&parts.lifecycle, &id, &migration.task, TcpRestoreMode::Keep);
-            let broken = |error| InstanceEvent::Broken { message: format!("{error:#}") };
-            Some(
-                cancellable(&cancel, prepare)
-                    .await
-                    .map_or_else(broken, |()| InstanceEvent::Prepared),
-            )
+        InstanceAction::StartSidecar(task, name) => {
+            let restart = lifecycle::restart_sidecar(&context.lifecycle, &id, &task, &name);
+            cancel.run_until_cancelled(restart).await;
+            Some(InstanceEvent::SidecarHandled)
         }
+        InstanceAction::Prepare(migration) => {
+            Some(prepare_for_migration(&context, &id, &migration.task, &cancel).await)
+        }
+        // No probe may run in a container while it is migrated, checkpointed or being paused.
         InstanceAction::Send(migration) => {
-            let _guard = parts.probe_locks.lock(&id).await;
-            Some(send::send(&parts.source, &id, &migration, &cancel).await)
+            let _no_probes = context.probe_locks.lock(&id).await;
+            Some(send::send(&context.source, &id, &migration, &cancel).await)
         }
         InstanceAction::Checkpoint(order) => {
-            let _guard = parts.probe_locks.lock(&id).await;
-            Some(send::take_checkpoint(&parts.source, &id, &order, &cancel).await)
+            let _no_probes = context.probe_locks.lock(&id).await;
+            Some(send::take_checkpoint(&context.source, &id, &order, &cancel).await)
         }
         InstanceAction::Pause => {
-            let _guard = parts.probe_locks.lock(&id).await;
-            Some(lifecycle::pause(&parts.lifecycle.machine, &id).await)
+            let _no_probes = context.probe_locks.lock(&id).await;
+            Some(lifecycle::pause(&context.lifecycle.machine, &id).await)
         }
-        InstanceAction::Unpause => Some(lifecycle::unpause(&parts.lifecycle.machine, &id).await),
-        InstanceAction::Release => Some(receive::release(&parts.target, &id).await),
-        InstanceAction::Thaw => Some(send::thaw(&parts.source, &id).await),
-        InstanceAction::Remove => Some(lifecycle::remove(&parts.lifecycle, &id).await),
+        InstanceAction::Unpause => Some(lifecycle::unpause(&context.lifecycle.machine, &id).await),
+        InstanceAction::Release => Some(receive::release(&context.target, &id).await),
+        InstanceAction::Thaw => Some(send::thaw(&context.source, &id).await),
+        InstanceAction::Remove => Some(lifecycle::remove(&context.lifecycle, &id).await),
         // The shim reports the container's exit.
         InstanceAction::Stop { signal, grace } => {
-            lifecycle::stop(&parts.lifecycle, &id, signal, grace).await
+            lifecycle::stop(&context.lifecycle, &id, signal, grace).await
         }
         InstanceAction::Retain => {
-            send::retain_frozen(&parts.source, &id).await;
+            send::retain_frozen(&context.source, &id).await;
             None
         }
         // The node actor cancels actions itself.
@@ -126,11 +117,26 @@ pub(crate) async fn perform(
         if let InstanceEvent::StartFailed { message } | InstanceEvent::Broken { message } = &event {
             tracing::warn!("{message}");
         }
-        parts.lifecycle.node.send_event(&id, event).await;
+        context.lifecycle.node.send_event(&id, event).await;
     }
 
     if may_end_transfer {
         trim_heap_soon().await;
+    }
+}
+
+/// Prepares this node to receive a task that migrates here.
+async fn prepare_for_migration(
+    context: &ActionContext,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    cancel: &CancellationToken,
+) -> InstanceEvent {
+    let prepare =
+        lifecycle::prepare_for_restore(&context.lifecycle, id, task, TcpRestoreMode::Keep);
+    match cancellable(cancel, prepare).await {
+        Ok(()) => InstanceEvent::Prepared,
+        Err(error) => InstanceEvent::Broken { message: format!("{error:#}") },
     }
 }
 
@@ -149,16 +155,16 @@ async fn trim_heap_soon() {
 /// Starts a task from its container images, or restores it from a checkpoint. The task's exit is
 /// not reported until `start_reported` fires.
 async fn start(
-    parts: &ActionContext,
+    context: &ActionContext,
     id: &InstanceId,
     task: &TaskAssignment,
     start_reported: oneshot::Receiver<()>,
 ) -> Result<()> {
     let Some(checkpoint) = &task.restore else {
-        return lifecycle::start(&parts.lifecycle, id, task, start_reported).await;
+        return lifecycle::start(&context.lifecycle, id, task, start_reported).await;
     };
     let restored =
-        receive::restore_checkpoint(&parts.target, id, (task, checkpoint), start_reported).await;
+        receive::restore_checkpoint(&context.target, id, task, checkpoint, start_reported).await;
     restored.with_context(|| format!("failed to restore checkpoint {checkpoint}"))
 }
 
@@ -177,21 +183,23 @@ async fn cancellable(
 /// Starts a task, and reports its health before its start. Returns the event to send if the start
 /// failed.
 async fn start_and_report(
-    parts: &ActionContext,
+    context: &ActionContext,
     id: &InstanceId,
     task: &TaskAssignment,
     cancel: &CancellationToken,
 ) -> Option<InstanceEvent> {
     let (sender, start_reported) = oneshot::channel();
-    if let Err(error) = cancellable(cancel, start(parts, id, task, start_reported)).await {
-        let failed = |error| InstanceEvent::StartFailed { message: format!("{error:#}") };
+    if let Err(error) = cancellable(cancel, start(context, id, task, start_reported)).await {
         // The error is an `ExitCause` if an init container has failed.
-        return Some(error.downcast().map_or_else(failed, InstanceEvent::InitFailed));
+        return Some(match error.downcast() {
+            Ok(cause) => InstanceEvent::InitFailed(cause),
+            Err(error) => InstanceEvent::StartFailed { message: format!("{error:#}") },
+        });
     }
 
-    let health = probe::init_health(&parts.lifecycle.machine, id, task).await;
-    parts.lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
-    parts.lifecycle.node.send_event(id, InstanceEvent::Started).await;
+    let health = probe::init_health(&context.lifecycle.machine, id, task).await;
+    context.lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
+    context.lifecycle.node.send_event(id, InstanceEvent::Started).await;
 
     // The container's exit may be reported from now on. If the watcher is gone, it has already
     // reported the exit.

@@ -101,20 +101,11 @@ impl StateStore {
     pub(crate) fn read(&self) -> Result<PersistedState> {
         let MembershipFile { membership, schedulers } =
             read_json(&self.membership_path())?.unwrap_or_default();
-        let accepted =
-            read_json::<AssignmentFile>(&self.assignment_path()).unwrap_or_else(|error| {
-                // Only a power loss corrupts this file, and no container survives one.
-                tracing::warn!(
-                    "failed to read the persisted assignment; starting without it: {error:#}"
-                );
-                None
-            });
-        // An assignment from before a reboot is void. Only the schedulers' addresses are kept.
-        let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
-        let assignment = accepted
-            .map_or(Assignment { schedulers, ..Assignment::default() }, |file| {
-                Arc::unwrap_or_clone(file.assignment)
-            });
+        let assignment = match self.read_assignment_of_this_boot() {
+            Some(assignment) => assignment,
+            // Only the schedulers' addresses outlast a reboot.
+            None => Assignment { schedulers, ..Assignment::default() },
+        };
 
         // The log position must survive a reboot, and the copy on disk may lag behind.
         let synced_position =
@@ -124,6 +115,23 @@ impl StateStore {
             membership,
             assignment: Arc::new(Assignment { generation: 0, position, ..assignment }),
         })
+    }
+
+    /// Returns the last accepted assignment, unless it is unreadable or from before a reboot.
+    fn read_assignment_of_this_boot(&self) -> Option<Assignment> {
+        match read_json::<AssignmentFile>(&self.assignment_path()) {
+            Ok(Some(file)) if file.boot_id == self.boot_id => {
+                Some(Arc::unwrap_or_clone(file.assignment))
+            }
+            Ok(_) => None,
+            // Only a power loss corrupts this file, and no container survives one.
+            Err(error) => {
+                tracing::warn!(
+                    "failed to read the persisted assignment; starting without it: {error:#}"
+                );
+                None
+            }
+        }
     }
 
     /// Durably writes a copy of the node's assignment, which survives a reboot. Blocks on fsync.

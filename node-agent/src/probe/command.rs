@@ -38,8 +38,9 @@ pub(super) async fn run(
         let kill_on_drop = KillOnDrop(exec.as_fd().try_clone_to_owned()?);
         Ok((exec, kill_on_drop, guard))
     });
-    let failed_to_run =
-        |error| failure(format!("failed to run {}: {error:#}", display_name(command)));
+    let failed_to_run = |error: anyhow::Error| {
+        failure(format!("failed to run {}: {error:#}", display_name(command)))
+    };
     let (exec, _kill_on_drop, guard) = started.await.map_err(failed_to_run)?;
 
     // A command may hang for its whole timeout, so it must not take one of the threads that all
@@ -53,8 +54,9 @@ pub(super) async fn run(
     });
     spawned.map_err(|error| failed_to_run(error.into()))?;
 
-    let (exit, output) =
-        exited.await.unwrap_or_else(|panicked| Err(panicked.into())).map_err(failed_to_run)?;
+    // The channel closes only if the thread has panicked.
+    let result = exited.await.map_err(|error| failed_to_run(error.into()))?;
+    let (exit, output) = result.map_err(failed_to_run)?;
     match exit.code {
         0 => Ok(()),
         code => Err(ProbeFailure {
@@ -86,22 +88,32 @@ fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
     let mut outputs = vec![File::from(stdout), File::from(stderr)];
     let mut captured = Vec::new();
     loop {
-        // The first descriptor becomes readable when the command exits. The others are its outputs.
+        // The session becomes readable when the command exits.
         let mut fds = vec![PollFd::new(&exec, PollFlags::IN)];
         fds.extend(outputs.iter().map(|output| PollFd::new(output, PollFlags::IN)));
         match poll(&mut fds, None) {
+            Ok(_) => {}
             Err(rustix::io::Errno::INTR) => continue,
-            polled => polled?,
-        };
+            Err(error) => return Err(error.into()),
+        }
 
-        let ready: Vec<bool> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
-        let mut output_readiness = ready[1..].iter();
-        // Read each output that is ready, and drop those that have ended.
-        outputs.retain_mut(|output| {
-            !output_readiness.next().is_some_and(|has_data| *has_data)
-                || read_output(output, &mut captured)
-        });
-        if ready[0] {
+        let mut is_readable = fds.iter().map(|fd| !fd.revents().is_empty());
+        let has_exited = is_readable.next() == Some(true);
+        let readable_outputs: Vec<bool> = is_readable.collect();
+
+        let mut still_open = Vec::new();
+        for (mut output, is_readable) in outputs.into_iter().zip(readable_outputs) {
+            if is_readable {
+                let is_open = read_output(&mut output, &mut captured);
+                if !is_open {
+                    continue;
+                }
+            }
+            still_open.push(output);
+        }
+        outputs = still_open;
+
+        if has_exited {
             return Ok((exec.wait()?, first_line(&captured)));
         }
     }

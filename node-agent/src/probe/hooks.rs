@@ -34,7 +34,7 @@ pub(super) async fn run_post_start(
             sleep(LISTEN_RETRY_DELAY).await;
         }
     }
-    run(machine, locks, (member, own), hook, POST_START_TIMEOUT).await
+    run_hook(machine, locks, (member, own), hook, POST_START_TIMEOUT).await
 }
 
 /// Runs a running container's `preStop` hook, if it has one, for at most the grace period. A
@@ -43,7 +43,8 @@ pub(super) async fn run_post_start(
 pub(crate) async fn run_pre_stop(
     machine: &Machine,
     node: &NodeHandle,
-    (member, container_task): (InstanceContainer, TaskAssignment),
+    member: InstanceContainer,
+    container_task: TaskAssignment,
 ) {
     let Some(hook) = &container_task.template.container().lifecycle.pre_stop else { return };
     let limit = container_task.template.termination_grace_period;
@@ -52,9 +53,9 @@ pub(crate) async fn run_pre_stop(
     }
 
     // A stopping container can't migrate, so the hook needs no mutual exclusion with migrations.
-    if let Err(failure) =
-        run(machine, &ProbeLocks::default(), (&member, &container_task), hook, limit).await
-    {
+    let unshared_locks = ProbeLocks::default();
+    let result = run_hook(machine, &unshared_locks, (&member, &container_task), hook, limit).await;
+    if let Err(failure) = result {
         let message = format!(
             "the preStop hook of container {} failed: {}",
             container_task.template.container().name,
@@ -64,7 +65,7 @@ pub(crate) async fn run_pre_stop(
     }
 }
 
-async fn run(
+async fn run_hook(
     machine: &Machine,
     locks: &ProbeLocks,
     (member, own): (&InstanceContainer, &TaskAssignment),

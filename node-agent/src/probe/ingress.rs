@@ -19,17 +19,9 @@ pub(crate) async fn inspect_ingress(
     status_path: &str,
     hosts: Vec<String>,
 ) -> InspectIngressResponse {
-    let status = async {
-        http::get(
-            check::connect(ip, STATUS_PORT).await?,
-            Scheme::Http,
-            status_path,
-            &BTreeMap::new(),
-        )
-        .await
-    };
-    let mut found = InspectIngressResponse { loaded: status.await.is_ok(), ..Default::default() };
-    if found.loaded {
+    let loaded = answers_at(ip, status_path).await;
+    let mut found = InspectIngressResponse { loaded, ..Default::default() };
+    if loaded {
         for host in hosts {
             if let Some(der) = certificate(ip, &host).await {
                 found.certificates.insert(host, der.into());
@@ -38,6 +30,12 @@ pub(crate) async fn inspect_ingress(
     }
 
     found
+}
+
+async fn answers_at(ip: Ipv4Addr, status_path: &str) -> bool {
+    let Ok(stream) = check::connect(ip, STATUS_PORT).await else { return false };
+    let headers = BTreeMap::new();
+    http::get(stream, Scheme::Http, status_path, &headers).await.is_ok()
 }
 
 async fn certificate(ip: Ipv4Addr, host: &str) -> Option<Vec<u8>> {

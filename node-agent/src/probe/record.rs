@@ -59,16 +59,22 @@ pub(super) fn task_health_with(
 
     let members =
         list_containers(machine, id).unwrap_or_else(|_| vec![InstanceContainer::main(id)]);
-    let statuses = members.iter().filter_map(|member| {
+    let mut statuses = Vec::new();
+    for member in &members {
         let health_status = match member.finished(machine) {
-            // A sidecar that waits for its restart has its health in the backoff. A container that
-            // has finished for good doesn't count.
-            Some(finished) => finished.restart?.health,
             None => probed_health(member),
+            Some(finished) => match finished.restart {
+                // A sidecar that waits for its restart has its health in the backoff.
+                Some(backoff) => backoff.health,
+                // A container that has finished for good doesn't count.
+                None => continue,
+            },
         };
-        Some((member.name.clone(), health_status))
-    });
-    match statuses.collect::<Vec<_>>().as_slice() {
+        statuses.push((member.name.clone(), health_status));
+    }
+
+    // The health of a single container isn't labeled with its name.
+    match statuses.as_slice() {
         [(_, only)] => only.clone(),
         several => combined_health(several.iter().cloned()),
     }

@@ -22,7 +22,37 @@ pub(super) fn verify(
     files: &BTreeMap<Archive, ArchiveDestination>,
     expected: &TreeChecksums,
 ) -> Result<()> {
-    // A missing checksum must not pass as a match, so first check that everything is covered.
+    // A missing checksum must not pass as a match.
+    ensure_all_have_checksums(machine, id, files, expected)?;
+
+    for (name, source_checksums) in expected {
+        let archive: Archive = name.parse()?;
+        let own_checksums = match files.get(&archive) {
+            Some(ArchiveDestination::Tree(tree)) => tree.checksums(&archive.label()),
+            Some(ArchiveDestination::Blocks(replica)) => Checksums::of_image(
+                &archive.label(),
+                replica.path(),
+                &replica.prepare_verification(),
+            ),
+            // The archive never arrived, so the comparison reports every entry as missing.
+            None => Ok(Checksums::default()),
+        };
+        let own_checksums = own_checksums
+            .with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
+        source_checksums.compare(&own_checksums)?;
+    }
+
+    Ok(())
+}
+
+/// Fails if the source sent no checksums of a container's memory, or of a received archive.
+fn ensure_all_have_checksums(
+    machine: &Machine,
+    id: &InstanceId,
+    files: &BTreeMap<Archive, ArchiveDestination>,
+    expected: &TreeChecksums,
+) -> Result<()> {
+    // The checksums of a container's memory are part of its dump.
     for member in list_containers(machine, id)? {
         let is_dumped =
             files.contains_key(&Archive::Checkpoint.for_container(member.secondary_name()));
@@ -36,24 +66,6 @@ pub(super) fn verify(
     if let Some(archive) = find_without_checksums(files.keys(), expected) {
         bail!("content verification failed: the source sent no checksums of archive `{archive}`");
     }
-
-    for (name, source) in expected {
-        let archive: Archive = name.parse()?;
-        let target = match files.get(&archive) {
-            Some(ArchiveDestination::Tree(tree)) => tree.checksums(&archive.label()),
-            Some(ArchiveDestination::Blocks(replica)) => Checksums::of_image(
-                &archive.label(),
-                replica.path(),
-                &replica.prepare_verification(),
-            ),
-            // With no checksums, every entry is reported as missing.
-            None => Ok(Checksums::default()),
-        };
-        let target = target
-            .with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
-        source.compare(&target)?;
-    }
-
     Ok(())
 }
 

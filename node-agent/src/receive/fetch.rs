@@ -38,7 +38,7 @@ use super::MigrationTarget;
 use crate::instance::{InstanceContainer, active_containers, find};
 use crate::machine::blocking;
 use crate::rpc;
-use crate::transfer::{LiveProgress, PostcopyError, decode, process_number, runs};
+use crate::transfer::{LiveProgress, Pages, PostcopyError, decode, process_number, runs};
 
 /// Delay before reconnecting to the migration's source node to fetch post-copy pages.
 const SOURCE_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -53,19 +53,11 @@ const MAX_PENDING_REQUESTS: usize = 1024;
 
 /// Starts fetching a restored task's missing memory from the migration's source in the background.
 /// Does nothing unless the migration allows post-copy.
-pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
+pub(crate) fn spawn_postcopy_fetch(target: &MigrationTarget, id: &InstanceId) {
     let target = target.clone();
     let id = id.clone();
     tokio::spawn(async move {
-        let mut assignment = target.node.watch_assignment();
-        // The persisted assignment may not include the migration yet, but an assignment from a
-        // leader does.
-        let known = assignment
-            .wait_for(|current| current.generation > 0 || incoming(current, &id).is_some())
-            .await;
-        let Some(migration) = known.ok().and_then(|current| incoming(&current, &id)) else {
-            return;
-        };
+        let Some(migration) = wait_for_incoming_postcopy(&target, &id).await else { return };
 
         // Keep trying: without the fetch, the task would wait for its pages forever.
         let members = loop {
@@ -83,20 +75,38 @@ pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
     });
 }
 
+/// Returns the task's post-copy migration, or `None` once it is certain that there is none. The
+/// persisted assignment may not include the migration yet, but an assignment from a leader does.
+async fn wait_for_incoming_postcopy(
+    target: &MigrationTarget,
+    id: &InstanceId,
+) -> Option<MigrationAssignment> {
+    let mut assignment = target.node.watch_assignment();
+    let current = assignment
+        .wait_for(|current| is_from_leader(current) || incoming_postcopy(current, id).is_some())
+        .await
+        .ok()?;
+    incoming_postcopy(&current, id)
+}
+
+/// Returns whether a leader has sent the assignment. One that was loaded from disk may be stale.
+fn is_from_leader(assignment: &Assignment) -> bool {
+    assignment.generation > 0
+}
+
 /// Finds the post-copy migration that brought a task instance to this node. It stays in the node's
 /// assignment (desired state) for as long as the source node must keep the task's memory.
-fn incoming(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignment> {
+fn incoming_postcopy(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignment> {
     let ours = |m: &&MigrationAssignment| {
         m.side == Side::Target && m.params.is_postcopy() && m.task.instance() == *id
     };
     assignment.migrations.values().find(ours).cloned()
 }
 
-/// Returns whether a leader has declared the source node of the task's post-copy migration lost. An
-/// assignment loaded from disk doesn't count, because it may be stale.
+/// Returns whether a leader has declared the source node of the task's post-copy migration lost.
 fn is_source_lost(assignment: &Assignment, id: &InstanceId) -> bool {
-    let lost = incoming(assignment, id).is_none_or(|migration| migration.peer_lost);
-    lost && assignment.generation > 0
+    let lost = incoming_postcopy(assignment, id).is_none_or(|migration| migration.peer_lost);
+    lost && is_from_leader(assignment)
 }
 
 /// Fetches memory pages from the migration's source until the container has all of its memory or is
@@ -104,25 +114,8 @@ fn is_source_lost(assignment: &Assignment, id: &InstanceId) -> bool {
 async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) {
     let id = &member.instance;
     while let Some(container) = paging_container(target, member).await {
-        let migration = incoming(&target.node.assignment(), id);
-        // `Some` if the remaining memory can never be fetched. Otherwise the loop tries again.
-        let lost_reason = match migration {
-            None => Some("the migration source has released the memory".to_owned()),
-            Some(migration) => match session(target, (&container, member.number), &migration).await
-            {
-                Ok(()) => None,
-                Err(PostcopyError::Lost(reason)) => Some(reason),
-                Err(PostcopyError::Transient(error)) => {
-                    tracing::debug!(instance = %id, "failed to fetch post-copy memory: {error:#}");
-                    let is_lost = is_source_lost(&target.node.assignment(), id);
-                    is_lost.then(|| {
-                        format!("{} was lost before the post-copy completed", migration.peer)
-                    })
-                }
-            },
-        };
-
-        if let Some(reason) = lost_reason
+        let outcome = fetch_once(target, member, &container).await;
+        if let FetchOutcome::MemoryLost(reason) = outcome
             && let Err(error) = report_memory_lost(&container, &reason).await
         {
             tracing::warn!(
@@ -133,6 +126,40 @@ async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) 
         }
 
         tokio::time::sleep(SOURCE_RETRY_DELAY).await;
+    }
+}
+
+enum FetchOutcome {
+    /// The pager has disconnected, or the source may yet become reachable.
+    RetryIfStillPaging,
+    /// The remaining memory can never be fetched, for this reason.
+    MemoryLost(String),
+}
+
+/// Connects to the source and serves the container's pager, until either of them disconnects.
+async fn fetch_once(
+    target: &MigrationTarget,
+    member: &InstanceContainer,
+    container: &Container,
+) -> FetchOutcome {
+    let id = &member.instance;
+    let migration = incoming_postcopy(&target.node.assignment(), id);
+    let Some(migration) = migration else {
+        return FetchOutcome::MemoryLost("the migration source has released the memory".to_owned());
+    };
+
+    match serve_pager(target, container, member.number, &migration).await {
+        Ok(()) => FetchOutcome::RetryIfStillPaging,
+        Err(PostcopyError::Lost(reason)) => FetchOutcome::MemoryLost(reason),
+        Err(PostcopyError::Transient(error)) => {
+            tracing::debug!(instance = %id, "failed to fetch post-copy memory: {error:#}");
+            if is_source_lost(&target.node.assignment(), id) {
+                let reason = format!("{} was lost before the post-copy completed", migration.peer);
+                FetchOutcome::MemoryLost(reason)
+            } else {
+                FetchOutcome::RetryIfStillPaging
+            }
+        }
     }
 }
 
@@ -179,16 +206,20 @@ async fn send_to_pager(
 
 /// Answers the page requests of a container's pager (userfaultfd handler) with pages from the
 /// migration's source, until the pager disconnects. `number` is the container's index in its task.
-async fn session(
+async fn serve_pager(
     target: &MigrationTarget,
-    (container, number): (&Container, u32),
+    container: &Container,
+    number: u32,
     migration: &MigrationAssignment,
 ) -> Result<(), PostcopyError> {
     let source = rpc::peer_client(&target.machine, &migration.peer, migration.peer_address)?;
     // A page that a process is waiting for has its own stream, so that it never queues behind the
     // background transfer.
-    let mut urgent = PageStream::open(source.clone(), migration.migration, number, false).await?;
-    let mut background = PageStream::open(source, migration.migration, number, true).await?;
+    let mut urgent =
+        PageStream::open(source.clone(), migration.migration, number, Priority::Urgent).await?;
+    let mut background =
+        PageStream::open(source, migration.migration, number, Priority::Background).await?;
+
     let container = container.clone();
     let pager = blocking(move || Ok(container.supply_pages()?)).await?;
     let pager = register_async(pager)?;
@@ -229,15 +260,23 @@ struct PageStream {
     pending: VecDeque<PageRequest>,
 }
 
+#[derive(PartialEq, Eq)]
+enum Priority {
+    /// A process is waiting for the pages.
+    Urgent,
+    Background,
+}
+
 impl PageStream {
     async fn open(
         mut source: PeerServiceClient<Channel>,
         migration: MigrationId,
         container: u32,
-        background: bool,
+        priority: Priority,
     ) -> Result<PageStream, PostcopyError> {
         // One extra slot for the start message.
         let (requests, stream) = mpsc::channel(MAX_PENDING_REQUESTS + 1);
+        let background = priority == Priority::Background;
         let start = PagesStart { migration: migration.to_string(), background };
         requests.try_send(PagesRequest { message: Some(Message::Start(start)) })?;
 
@@ -290,34 +329,38 @@ async fn deliver(
     response: PagesResponse,
 ) -> Result<()> {
     let process = request.process;
-    let mut zeros = Ranges::from_iter([request.pages]);
+    let requested = Ranges::from_iter([request.pages]);
+    let mut zeros = requested.clone();
+
     for message in response.pages {
         let pages = decode(message)?;
-        let unrequested = pages.ranges.subtract(&Ranges::from_iter([request.pages]));
+        let unrequested = pages.ranges.subtract(&requested);
         ensure!(
             pages.process == process_number(container, process) && unrequested.is_empty(),
             "the source sent pages that were not requested"
         );
         zeros = zeros.subtract(&pages.ranges);
-
-        let mut data = pages.data;
-        // `data` has the spans' bytes back to back. A message to the pager has a limited size.
-        for span in pages.ranges.iter() {
-            for start in (span.start..span.end).step_by(SUPPLY_BYTES_MAX) {
-                let piece = Span { start, end: span.end.min(start + SUPPLY_BYTES_MAX as u64) };
-                let bytes = data.split_to(usize::try_from(piece.bytes())?);
-                send_to_pager(
-                    pager,
-                    PageResponse::Pages { process, address: start, bytes: &bytes },
-                )
-                .await?;
-            }
-        }
+        deliver_data(pager, process, pages).await?;
     }
 
     for pages in zeros.iter() {
         send_to_pager(pager, PageResponse::Zero { process, pages }).await?;
     }
 
+    Ok(())
+}
+
+/// Sends the contents of `pages` to the pager, in pieces that fit into its messages.
+async fn deliver_data(pager: &AsyncFd<PagerConnection>, process: u32, pages: Pages) -> Result<()> {
+    // `data` has the spans' bytes back to back.
+    let mut data = pages.data;
+    for span in pages.ranges.iter() {
+        for start in (span.start..span.end).step_by(SUPPLY_BYTES_MAX) {
+            let piece = Span { start, end: span.end.min(start + SUPPLY_BYTES_MAX as u64) };
+            let bytes = data.split_to(usize::try_from(piece.bytes())?);
+            let response = PageResponse::Pages { process, address: start, bytes: &bytes };
+            send_to_pager(pager, response).await?;
+        }
+    }
     Ok(())
 }

@@ -34,6 +34,8 @@ use crate::transfer::Archive;
 /// Number of [`SpareFiles`] on each file system. A task may replace its deleted files during
 /// pre-copy.
 const SPARE_FILES: usize = 2 * MEMFDS_MAX;
+/// The major number of the anonymous devices, on which roots and tmpfs mounts are.
+const ANONYMOUS_MAJOR: u32 = 0;
 
 /// An incoming task's mounted roots and tmpfs mounts, and the loop devices of its volumes.
 #[derive(Debug, Default)]
@@ -89,23 +91,22 @@ pub(super) fn find_taken_device(
     identity: &FileIdentity,
 ) -> Result<Option<Renumbering>> {
     // Volumes are on loop devices.
-    let is_taken = |minor: &&u32| !CHOSEN_MINORS.contains(minor) || LoopDevice::is_taken(**minor);
-    if let Some(&minor) = identity.volumes.values().find(is_taken) {
-        return Ok(Some(Renumbering::Taken { major: LOOP_MAJOR, minor }));
+    for &minor in identity.volumes.values() {
+        if !CHOSEN_MINORS.contains(&minor) || LoopDevice::is_taken(minor) {
+            return Ok(Some(Renumbering::Taken { major: LOOP_MAJOR, minor }));
+        }
     }
 
-    // Roots and tmpfs mounts are on anonymous devices, whose major number is zero.
+    // Roots and tmpfs mounts are on anonymous devices.
     let minors: Vec<u32> =
         identity.containers.values().flat_map(ContainerIdentity::minors).collect();
-    let taken = match minors.iter().find(|minor| *minor > ANONYMOUS_MINORS.end()) {
-        Some(minor) => Some(*minor),
-        None => machine
-            .runtime
-            .device_numbers()
-            .find_taken(&minors)
-            .context("failed to probe device numbers")?,
-    };
-    Ok(taken.map(|minor| Renumbering::Taken { major: 0, minor }))
+    if let Some(&minor) = minors.iter().find(|minor| *minor > ANONYMOUS_MINORS.end()) {
+        return Ok(Some(Renumbering::Taken { major: ANONYMOUS_MAJOR, minor }));
+    }
+
+    let device_numbers = machine.runtime.device_numbers();
+    let taken = device_numbers.find_taken(&minors).context("failed to probe device numbers")?;
+    Ok(taken.map(|minor| Renumbering::Taken { major: ANONYMOUS_MAJOR, minor }))
 }
 
 /// Keeps the source from taking back the mounts that it has handed over, while `work` changes them.
@@ -174,10 +175,8 @@ impl IncomingFilesystems {
             incoming.permits.push(Handover::permit(dir));
 
             for filesystem in bundle.filesystems() {
-                incoming.spare_files.0.lock().insert(
-                    (member.number, filesystem.destination),
-                    SpareSource::CreatedIn(filesystem.files),
-                );
+                let spares = SpareSource::CreatedIn(filesystem.files);
+                incoming.spare_files.add(member.number, filesystem.destination, spares);
             }
             incoming.containers.push((member, bundle));
         }
@@ -192,6 +191,11 @@ impl IncomingFilesystems {
             incoming.volumes.insert(name, volume);
         }
         Ok(incoming)
+    }
+
+    /// Returns whether these are the source's own mounts, rather than copies.
+    fn is_taken_over(&self) -> bool {
+        !self.permits.is_empty()
     }
 
     /// Ends the transfer of the trees. Their checksums can be compared afterwards.
@@ -214,7 +218,7 @@ impl IncomingFilesystems {
         mut pre_restore_locks: BTreeMap<u32, Vec<HeldLock>>,
     ) -> Result<()> {
         // Mounts that were taken over have the original files, not copies.
-        if !self.permits.is_empty() {
+        if self.is_taken_over() {
             return Ok(());
         }
 
@@ -223,16 +227,18 @@ impl IncomingFilesystems {
                 Some(locks) => locks,
                 None => DumpManifest::read(&dump_dir(machine, member))?.locks,
             };
-            if let Some(lock) = locks.iter().find(|lock| lock.needs_birth_time) {
-                ensure!(
-                    identity.allows_renumbering,
-                    IdentityRefusal::BirthTime(format!("on descriptor {}", lock.fd))
-                );
+
+            // A copy of a file always has another birth time.
+            if let Some(lock) = locks.iter().find(|lock| lock.needs_birth_time)
+                && !identity.allows_renumbering
+            {
+                bail!(IdentityRefusal::BirthTime(format!("on descriptor {}", lock.fd)));
             }
 
             // A task that locks a file may rely on its device and inode numbers.
             if !locks.is_empty() {
-                identity.admit_with(Some("a file"), self.renumbering)?;
+                let sensitive_file = Some("a file");
+                identity.admit_with(sensitive_file, self.renumbering)?;
             }
         }
 
@@ -256,27 +262,10 @@ impl IncomingFilesystems {
         memory: &BTreeMap<u32, SealedStore>,
     ) -> Result<()> {
         for (member, bundle) in &self.containers {
-            // Large deleted files arrive with the memory, as if they were memfds.
-            for memfd in memory.get(&member.number).into_iter().flat_map(|store| &store.memfds) {
-                let MemfdKind::Deleted { mount } = &memfd.origin.kind else { continue };
-                let filesystem = bundle
-                    .filesystems()
-                    .into_iter()
-                    .find(|filesystem| filesystem.destination == *mount);
-                memfd
-                    .link(&filesystem.context("a deleted file is on no mount")?.files)
-                    .context("failed to link a deleted file")?;
+            if let Some(store) = memory.get(&member.number) {
+                link_deleted_files(bundle, store)?;
             }
-
-            // The layer is a sparse image, so files that are still in the page cache need disk
-            // space yet.
-            let layer = bundle.writable_layer();
-            ensure!(
-                !layer.has_failed()?
-                    && layer.preallocate().is_ok()
-                    && layer.unwritten_bytes()? <= machine.limits.reserve.free_bytes()?,
-                "the task's files don't fit on the target's disk"
-            );
+            reserve_disk_space(machine, bundle)?;
             machine.runtime.complete_filesystems(bundle)?;
         }
 
@@ -288,7 +277,7 @@ impl IncomingFilesystems {
     pub(super) fn complete_volumes(&mut self, machine: &Machine) -> Result<()> {
         let volumes = std::mem::take(&mut self.volumes);
         let mut replicas = Vec::new();
-        if self.permits.is_empty() {
+        if !self.is_taken_over() {
             for name in volumes.keys() {
                 replicas.push(self.take_replica(name)?);
             }
@@ -332,6 +321,7 @@ impl IncomingFilesystems {
         );
         match_layers(machine, &mut bundle, identity, &task_identity.layer_inodes)?;
 
+        // If the source's device numbers can't be kept, use those that a new task would get.
         let minors = if self.renumbering.is_some() {
             bundle.device_minors.clone()
         } else {
@@ -341,8 +331,10 @@ impl IncomingFilesystems {
 
         // Another mount on this machine may have taken a number at the last moment.
         for (filesystem, wanted) in filesystems.iter().zip(identity.minors()) {
-            if minor(stat(&filesystem.mount)?.st_dev) != wanted {
-                self.renumbering.get_or_insert(Renumbering::Taken { major: 0, minor: wanted });
+            let actual = minor(stat(&filesystem.mount)?.st_dev);
+            if actual != wanted && self.renumbering.is_none() {
+                self.renumbering =
+                    Some(Renumbering::Taken { major: ANONYMOUS_MAJOR, minor: wanted });
             }
         }
         Ok(bundle)
@@ -363,18 +355,17 @@ impl IncomingFilesystems {
             let dir = File::open(&filesystem.files)?;
             let spare_files =
                 (0..SPARE_FILES).map(|_| create_unnamed(&dir)).collect::<Result<_, _>>()?;
-            self.spare_files.0.lock().insert(
-                (member.number, filesystem.destination.clone()),
-                SpareSource::Ready(spare_files),
-            );
+            let spares = SpareSource::Ready(spare_files);
+            self.spare_files.add(member.number, filesystem.destination.clone(), spares);
 
             let archive = archive_of(member, &filesystem);
-            let mut tree = open_tree(machine, task, member, archive.split().1, &filesystem.files)?;
+            let (_sidecar, kind) = archive.split();
+            let mut tree = open_tree(machine, task, member, kind, &filesystem.files)?;
             if identity.keeps_inodes || filesystem.is_root() {
                 tree = tree.keeping_inodes()?;
             } else {
-                // This tmpfs numbers its files again. The lowest numbers must stay free, for a later
-                // migration.
+                // The files of this tmpfs get new inode numbers. The lowest numbers must stay free,
+                // for a later migration.
                 skip_reserved_inodes(&filesystem.files)?;
             }
             self.destinations.insert(archive, ArchiveDestination::Tree(tree));
@@ -403,7 +394,39 @@ impl IncomingFilesystems {
     }
 }
 
+/// Gives a container's large deleted files temporary names. They arrive with its memory, as if they
+/// were memfds.
+fn link_deleted_files(bundle: &Bundle, memory: &SealedStore) -> Result<()> {
+    for memfd in &memory.memfds {
+        let MemfdKind::Deleted { mount } = &memfd.origin.kind else { continue };
+        let filesystem = bundle
+            .filesystems()
+            .into_iter()
+            .find(|filesystem| filesystem.destination == *mount)
+            .context("a deleted file is on no mount")?;
+        memfd.link(&filesystem.files).context("failed to link a deleted file")?;
+    }
+    Ok(())
+}
+
+/// Fails unless the disk has space for a container's received files. Its writable layer is a sparse
+/// image, so files that are still in the page cache have no disk space yet.
+fn reserve_disk_space(machine: &Machine, bundle: &Bundle) -> Result<()> {
+    const DISK_FULL: &str = "the task's files don't fit on the target's disk";
+
+    let layer = bundle.writable_layer();
+    ensure!(!layer.has_failed()?, DISK_FULL);
+    let preallocated = layer.preallocate();
+    ensure!(preallocated.is_ok(), DISK_FULL);
+    ensure!(layer.unwritten_bytes()? <= machine.limits.reserve.free_bytes()?, DISK_FULL);
+    Ok(())
+}
+
 impl SpareFiles {
+    fn add(&self, container: u32, mount: PathBuf, spares: SpareSource) {
+        self.0.lock().insert((container, mount), spares);
+    }
+
     /// Takes a file on the file system that a container has at `mount`.
     pub(super) fn take(&self, container: u32, mount: &Path) -> io::Result<OwnedFd> {
         let spare = match self.0.lock().get_mut(&(container, mount.to_owned())) {

@@ -17,13 +17,13 @@ use tonic::Status;
 use super::MigrationTarget;
 use super::filesystems::{IncomingFilesystems, find_taken_device};
 use super::inbox::Inbox;
-use super::release::{RELEASE_RETRY_DELAY, exit_status, try_release};
+use super::release::{RESUME_RETRY_DELAY, exit_status, try_resume};
 use super::requirements::check_requirements;
 use super::restore::PreparedRestore;
 use super::stream::receive_all;
 use super::unpack::IncomingTask;
-use crate::instance::{TaskDemand, next_generation};
-use crate::lifecycle::prepare;
+use crate::instance::{TaskDemand, write_new_generation_ids};
+use crate::lifecycle::prepare_for_restore;
 use crate::machine::{Machine, blocking, spawn_blocking};
 use crate::storage::checkpoint::{CheckpointChain, ensure_chain};
 use crate::transfer::clock::Stopwatch;
@@ -41,58 +41,84 @@ const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn restore_checkpoint(
     target: &MigrationTarget,
     id: &InstanceId,
-    (task, checkpoint): (&TaskAssignment, &CheckpointName),
+    task: &TaskAssignment,
+    checkpoint: &CheckpointName,
     registered: oneshot::Receiver<()>,
 ) -> Result<()> {
+    // An incremental checkpoint forms a chain with the checkpoints that it is based on.
     let chain_paths = ensure_chain(&target.checkpoints, checkpoint).await?;
     let chain = blocking(move || CheckpointChain::open(&chain_paths)).await?;
-    let TaskDemand { needs, mut identity, .. } = check(&target.machine, &chain)?;
+    let incoming = describe_incoming_task(target, id, task, &chain)?;
+
+    prepare_for_restore(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
+    let mut prepared = PreparedRestore::new(target, id, task, registered).await?;
+    // Sockets may be bound to the address of the checkpointed task.
+    let original = &chain.header().subject;
+    if original.ip != task.ip {
+        prepared.secondary_ip = Some(original.ip);
+    }
+
+    let inbox = open_inbox(target, incoming, &original.task).await?;
+    let restored = replay_and_restore(&target.machine, id, &mut prepared, inbox, chain).await;
+    if let Err(error) = restored {
+        // Only this failure can leave packets in `prepared`: the replay starts buffering them, and
+        // a successful restore passes the buffer on.
+        prepared.return_buffered_packets().await;
+        return Err(error);
+    }
+
+    target.machine.failpoint("checkpoint-restored").await?;
+    prepared.ensure_still_frozen().await?;
+
+    // There is no commit to wait for, so resume the container at once.
+    resume_with_retries(target, id, task).await
+}
+
+/// Reads what the checkpointed task needs. Fails if this node can't provide that.
+fn describe_incoming_task(
+    target: &MigrationTarget,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    chain: &CheckpointChain,
+) -> Result<IncomingTask> {
+    let TaskDemand { needs, mut identity, .. } = ensure_requirements_met(&target.machine, chain)?;
+
     // Whether files may get other numbers is up to the workload as it is now, not the checkpoint.
     let assignment = target.node.assignment();
     let workload = assignment.workloads.get(&id.task.workload);
     identity.allows_renumbering =
         workload.is_some_and(|workload| workload.spec.migration.allow_file_renumbering);
 
-    prepare(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
-    let mut prepared = PreparedRestore::new(target, id, task, registered).await?;
-    // Sockets may be bound to the address of the checkpointed task.
-    prepared.secondary_ip = Some(chain.header().subject.ip).filter(|ip| *ip != task.ip);
-
-    let ip = task.ip;
-    let volumes = task.volumes.clone();
-    let previous_first_id = Some(chain.header().first_id);
-    let incoming = IncomingTask {
+    Ok(IncomingTask {
         id: id.clone(),
-        ip,
-        previous_first_id,
+        ip: task.ip,
+        previous_first_id: Some(chain.header().first_id),
         needs,
         identity,
-        volumes,
+        volumes: task.volumes.clone(),
         verify: None,
-    };
-    let inbox = open_inbox(target, incoming, &chain.header().subject.task).await?;
-    if let Err(error) = replay_and_restore((&target.machine, id), &mut prepared, inbox, chain).await
-    {
-        prepared.abort().await;
-        return Err(error);
-    }
+    })
+}
 
-    target.machine.failpoint("checkpoint-restored").await?;
-    prepared.ensure_held().await?;
-    // There is no commit to wait for, so resume the container at once.
-    loop {
-        let Err(error) = try_release(target, id, task).await else { return Ok(()) };
+/// Resumes the restored container. Retries unless it has exited, which is better than restoring it
+/// again.
+async fn resume_with_retries(
+    target: &MigrationTarget,
+    id: &InstanceId,
+    task: &TaskAssignment,
+) -> Result<()> {
+    while let Err(error) = try_resume(target, id, task).await {
         if exit_status(&target.machine, id).await.is_some() {
             return Err(error);
         }
-        // The container exists, so retrying the resume is better than restoring again.
         tracing::warn!("failed to resume container: {error:#}");
-        tokio::time::sleep(RELEASE_RETRY_DELAY).await;
+        tokio::time::sleep(RESUME_RETRY_DELAY).await;
     }
+    Ok(())
 }
 
 /// Parses the checkpoint's requirements. Fails if this node doesn't meet them.
-fn check(machine: &Machine, file: &CheckpointChain) -> Result<TaskDemand> {
+fn ensure_requirements_met(machine: &Machine, file: &CheckpointChain) -> Result<TaskDemand> {
     let (demand, unmet) =
         check_requirements(machine, &BTreeMap::new(), &serde_json::to_vec(&file.header().needs)?)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
@@ -110,15 +136,18 @@ async fn open_inbox(
     let id = task.id.clone();
     let is_copy = id.task != *original;
     let thread_target = target.clone();
-    let create = move |machine: &Machine| {
+    let create = move |machine: &Machine| -> Result<_> {
         let renumbering =
             if is_copy { Some(Renumbering::Copy) } else { await_devices(machine, &task.identity)? };
-        IncomingFilesystems::create(&thread_target, &task, renumbering).map(|files| (task, files))
+        let files = IncomingFilesystems::create(&thread_target, &task, renumbering)?;
+        Ok((task, files))
     };
     let (task, files) = target.lifecycle.run_tracked(&id, create).await?;
 
+    // This fails if the task depends on numbers that have changed.
+    let renumbering = task.identity.admit(files.renumbering)?;
     // Warn only the original task: a copy always gets other numbers.
-    if let Some(why) = task.identity.admit(files.renumbering)?
+    if let Some(why) = renumbering
         && !is_copy
     {
         let message =
@@ -142,7 +171,8 @@ fn await_devices(machine: &Machine, identity: &FileIdentity) -> Result<Option<Re
 
 /// Feeds the checkpoint's messages to `inbox`, and restores the processes, which stay frozen.
 async fn replay_and_restore(
-    (machine, id): (&Machine, &InstanceId),
+    machine: &Machine,
+    id: &InstanceId,
     prepared: &mut PreparedRestore,
     inbox: Inbox,
     mut chain: CheckpointChain,
@@ -167,7 +197,7 @@ async fn replay_and_restore(
     // like a reset followed by a leap.
     received.metadata.totals.clear();
     reading.await.map_err(|_| anyhow!("worker thread panicked"))?;
-    next_generation(machine, id)?;
+    write_new_generation_ids(machine, id)?;
 
     prepared.restore(received, &mut clock).await
 }

@@ -10,11 +10,11 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_migration::files::sync;
 use dray_migration::pages::{PageStore, SealedStore};
+use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
 use dray_proto::internal::migrate_response::Message as ResponseMessage;
 use dray_proto::internal::{MigrateChunk, MigrateRequest, MigrateResponse, MigrateVolume};
@@ -101,43 +101,52 @@ impl Inbox {
 
     /// Adds a migration message's payload to the count of received bytes, which must match the
     /// source's count of sent bytes.
-    pub(crate) fn count(&mut self, request: &MigrateRequest) {
+    pub(crate) fn count_bytes(&mut self, request: &MigrateRequest) {
         self.bytes += payload(request);
     }
 
     /// Passes a received chunk of an archive (file tree, volume or CRIU images) to the thread that
     /// writes that archive.
-    pub(crate) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
+    pub(crate) async fn write_chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         if !self.open.contains_key(&chunk.archive) {
-            // A new round of this archive must wait until the previous round is written.
-            if self.finishing.iter().any(|worker| worker.archive.to_string() == chunk.archive) {
-                self.drain().await?;
-            }
-
-            ensure!(
-                self.open.len() < OPEN_ARCHIVES_MAX,
-                "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file \
-                 archives"
-            );
-
-            let archive: Archive = chunk.archive.parse()?;
-            // The worker has the archive's destination for this round, and `drain` puts it back.
-            let files = self.files.destinations.remove(&archive);
-            let worker = ArchiveWorker::spawn(self, archive, files);
-            self.open.insert(chunk.archive.clone(), worker);
+            self.open_archive(&chunk.archive).await?;
         }
 
-        let Some(worker) = self.open.get(&chunk.archive) else { return Ok(()) };
+        let worker = &self.open[&chunk.archive];
         let part = ArchivePart::Data { coding: chunk.coding, data: chunk.data };
-        let is_accepted = worker.feed(part, chunk.last).await;
-        if (chunk.last || !is_accepted)
+        let has_worker_failed = !worker.feed(part, chunk.last).await;
+
+        if (chunk.last || has_worker_failed)
             && let Some(worker) = self.open.remove(&chunk.archive)
         {
             self.finishing.push(worker);
         }
+        if has_worker_failed {
+            // This joins the worker, and returns its error.
+            self.drain().await?;
+        }
+        Ok(())
+    }
 
-        // A worker refuses a chunk only if it has failed. Joining it returns the error.
-        if is_accepted { Ok(()) } else { self.drain().await.map(drop) }
+    /// Starts the worker that writes the next round of the archive `name`.
+    async fn open_archive(&mut self, name: &str) -> Result<()> {
+        // The previous round must be written first.
+        if self.finishing.iter().any(|worker| worker.archive.to_string() == name) {
+            self.drain().await?;
+        }
+
+        ensure!(
+            self.open.len() < OPEN_ARCHIVES_MAX,
+            "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file \
+             archives"
+        );
+
+        let archive: Archive = name.parse()?;
+        // The worker has the archive's destination for this round, and `drain` puts it back.
+        let destination = self.files.destinations.remove(&archive);
+        let worker = ArchiveWorker::spawn(self, archive, destination);
+        self.open.insert(name.to_owned(), worker);
+        Ok(())
     }
 
     /// Tells the source what this node already has of a volume.
@@ -163,7 +172,7 @@ impl Inbox {
 
     /// Passes received memory pages, or an update about them, to the thread that stores the
     /// migrating task's memory.
-    pub(crate) async fn memory(&mut self, command: StoreCommand) -> Result<()> {
+    pub(crate) async fn update_memory(&mut self, command: StoreCommand) -> Result<()> {
         let storing = match self.page_writer.take() {
             Some(storing) => storing,
             None => {
@@ -215,7 +224,7 @@ impl Inbox {
 
     /// Starts syncing the files of the last pre-copy round to disk in the background, to shorten
     /// the sync after the task resumes.
-    pub(crate) fn flush(&mut self) {
+    pub(crate) fn start_background_sync(&mut self) {
         /// Below this, the final sync is about as quick without a head start.
         const BYTES_MIN: u64 = 64 << 10;
 
@@ -228,12 +237,7 @@ impl Inbox {
         let machine = self.target.machine.clone();
         let id = self.incoming.id.clone();
         self.flushing = Some(spawn_blocking(move || {
-            // A container that has finished on the source has no directory.
-            let flush =
-                |(_, dir): (_, PathBuf)| if dir.exists() { Ok(sync(&dir)?) } else { Ok(()) };
-            if let Err(error) =
-                trees(&machine, &id).and_then(|trees| trees.into_iter().try_for_each(flush))
-            {
+            if let Err(error) = sync_received_files(&machine, &id) {
                 tracing::warn!("failed to sync received files: {error:#}");
             }
         }));
@@ -258,39 +262,18 @@ impl Inbox {
             self.bytes
         );
 
-        // Seal the memory. The task may have outgrown what the node admitted it with. Huge pages
-        // are accounted for separately.
         let mut files = std::mem::take(&mut self.files);
-        let mut memory = BTreeMap::new();
-        if let Some(page_writer) = self.page_writer {
-            let stores = page_writer.finish().await?;
-            let stored_bytes: u64 = stores.values().map(PageStore::process_bytes).sum();
-            let memory_bytes = stored_bytes.saturating_sub(self.incoming.needs.huge_bytes);
-            if memory_bytes > self.incoming.needs.memory_bytes {
-                check_grown_memory(&self.target.machine, memory_bytes)?;
-            }
-
-            for (container, store) in stores {
-                let sealed = store
-                    .seal()
-                    .context("failed to finalize the received memory pages for the restore")?;
-                memory.insert(container, sealed);
-            }
-        }
-
-        // Complete the files, and check that the task can run on them.
+        let memory = self.seal_memory().await?;
         files.finish_trees()?;
         files.check_late_locks(
             &self.target.machine,
             &self.incoming.identity,
             self.pre_restore.locks(),
         )?;
-
         clock.lap("receive");
-        // If checksums are required but were not sent, an empty list makes verification fail.
-        let empty_if_required =
-            (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
-        if let Some(expected) = self.checksums.or(empty_if_required) {
+
+        // The next steps move `files` to a blocking thread, which gives them back.
+        if let Some(expected) = self.take_expected_checksums() {
             let verify = move |machine: &Machine, id: &_| {
                 contents::verify(machine, id, &files.destinations, &expected).map(|()| files)
             };
@@ -309,6 +292,7 @@ impl Inbox {
         // Closing the unused spare files deletes them, which the frozen task needn't wait for.
         self.target.lifecycle.workers.spawn(&self.incoming.id, move || drop(files));
         self.target.machine.failpoint("target-sealed").await?;
+
         let metadata = self.metadata.context("the migration source sent no task metadata")?;
         Ok(ReceivedTask {
             metadata,
@@ -317,6 +301,49 @@ impl Inbox {
             pre_restore: self.pre_restore,
         })
     }
+
+    /// Stops storing pages, and returns each container's memory, ready for the restore. Fails if
+    /// the task has grown since this node admitted it, and no longer fits.
+    async fn seal_memory(&mut self) -> Result<BTreeMap<u32, SealedStore>> {
+        let Some(page_writer) = self.page_writer.take() else { return Ok(BTreeMap::new()) };
+        let stores = page_writer.finish().await?;
+
+        // Huge pages are accounted for separately.
+        let stored_bytes: u64 = stores.values().map(PageStore::process_bytes).sum();
+        let memory_bytes = stored_bytes.saturating_sub(self.incoming.needs.huge_bytes);
+        if memory_bytes > self.incoming.needs.memory_bytes {
+            check_grown_memory(&self.target.machine, memory_bytes)?;
+        }
+
+        let mut memory = BTreeMap::new();
+        for (container, store) in stores {
+            let sealed = store
+                .seal()
+                .context("failed to finalize the received memory pages for the restore")?;
+            memory.insert(container, sealed);
+        }
+        Ok(memory)
+    }
+
+    /// Returns the checksums to verify the files against, or `None` if they aren't verified.
+    fn take_expected_checksums(&mut self) -> Option<TreeChecksums> {
+        let is_required = self.incoming.verify == Some(Verification::Contents);
+        if is_required && self.checksums.is_none() {
+            // An empty list makes the verification fail.
+            return Some(TreeChecksums::new());
+        }
+        self.checksums.take()
+    }
+}
+
+fn sync_received_files(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for (_archive, dir) in trees(machine, id)? {
+        // A container that has finished on the source has no directory.
+        if dir.exists() {
+            sync(&dir)?;
+        }
+    }
+    Ok(())
 }
 
 /// A worker thread that writes one pre-copy round of an archive (file tree, volume or CRIU images)

@@ -55,7 +55,7 @@ pub(crate) async fn receive(
     let TaskDemand { needs, identity, .. } = match check_compatibility(&target, &incoming, &start) {
         Ok(demand) => demand,
         Err(error) => {
-            fail(&target, &incoming, &format!("{error:#}")).await;
+            report_failure(&target, &incoming, &format!("{error:#}")).await;
             return Err(Status::failed_precondition(format!("{error:#}")));
         }
     };
@@ -63,14 +63,13 @@ pub(crate) async fn receive(
     let pages = target.page_streams.expect(migration, &incoming.migration.peer);
     let requests = Requests { messages, pages };
     let (responses, receiver) = mpsc::channel(4);
-    let task = &incoming.migration.task;
     let task = IncomingTask {
         id: incoming.id.clone(),
-        ip: task.ip,
+        ip: incoming.migration.task.ip,
         previous_first_id: None,
         needs,
         identity,
-        volumes: task.volumes.clone(),
+        volumes: incoming.migration.task.volumes.clone(),
         verify: Some(incoming.migration.params.verify),
     };
 
@@ -102,9 +101,12 @@ async fn run_and_report(
             let reason = format!("{error:#}");
 
             // The migration record names the node that failed.
-            let source_prefix =
-                error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
-            fail(&target, &incoming, &(source_prefix.unwrap_or_default() + &reason)).await;
+            let recorded_reason = if error.is::<SourceFailed>() {
+                format!("{}: {reason}", incoming.migration.peer)
+            } else {
+                reason.clone()
+            };
+            report_failure(&target, &incoming, &recorded_reason).await;
 
             // The send fails only if the source has disconnected.
             let _ = responses.send(Err(Status::aborted(reason))).await;
@@ -160,7 +162,8 @@ async fn authorize(
     incoming.await.ok().flatten().ok_or_else(|| Status::failed_precondition(unprepared))
 }
 
-async fn fail(target: &MigrationTarget, incoming: &IncomingMigration, message: &str) {
+/// Tells the node's event loop that the migration has failed, so that it requests an abort.
+async fn report_failure(target: &MigrationTarget, incoming: &IncomingMigration, message: &str) {
     target.node.send_event(&incoming.id, InstanceEvent::Broken { message: message.into() }).await;
 }
 
@@ -175,10 +178,10 @@ async fn run_migration(
     let (registered_tx, registered_rx) = oneshot::channel();
     let mut prepared =
         PreparedRestore::new(target, &incoming.id, &incoming.migration.task, registered_rx).await?;
-
-    // The node's event loop already knows the incoming task, so its exit can be reported from now
-    // on.
+    // The container's exit is reported only after this signal. The node's event loop already knows
+    // the incoming task, so there is nothing to wait for.
     let _ = registered_tx.send(());
+
     let result = tokio::select! {
         // On cancellation, any partial work is removed along with the instance.
         result = receive_and_restore(target, incoming, &mut prepared, task, requests, responses) =>
@@ -186,7 +189,7 @@ async fn run_migration(
         () = incoming.cancel.cancelled() => Err(anyhow!("migration canceled")),
     };
     if result.is_err() {
-        prepared.abort().await;
+        prepared.return_buffered_packets().await;
     }
 
     result
@@ -219,14 +222,16 @@ async fn receive_and_restore(
         receive_all(inbox, prepared, requests.messages, responses, &mut clock).await?;
     respond(responses, migrate_response::Message::Received(true)).await;
     target.machine.failpoint("target-received").await?;
+
     warm_up_after_commit(target, &incoming.migration, std::mem::take(&mut received.page_cache));
     prepared.restore(received, &mut clock).await?;
     target.machine.failpoint("target-restored").await?;
 
-    // The source must stop answering for a floating IP before the commit. `ensure_held` returns how
-    // much of the restore was spent on verification.
-    let take_over = crate::network::floating_ips::take_over(&target.machine, &incoming.migration);
-    clock.split("verify", tokio::try_join!(prepared.ensure_held(), take_over)?.0);
+    // The source must stop answering for a floating IP before the commit.
+    let take_over_ip =
+        crate::network::floating_ips::take_over(&target.machine, &incoming.migration);
+    let (verification_us, ()) = tokio::try_join!(prepared.ensure_still_frozen(), take_over_ip)?;
+    clock.split("verify", verification_us);
     Ok(clock.steps)
 }
 
@@ -238,8 +243,8 @@ fn create_filesystems(
 ) -> Result<IncomingFilesystems> {
     let machine = &target.machine;
     if let Some(mounts) = mounts_to_take(machine, &task.identity)? {
-        // Taking a volume over replaces this node's copy. That is fine for a base, but a failover
-        // relies on a replica.
+        // Taking a volume over replaces this node's copy. That is fine for a *base*, which only
+        // serves as the starting point of a transfer, but a failover relies on a replica.
         let copies = &target.node.assignment().volumes;
         ensure!(
             task.volumes.iter().all(|volume| copies.get(&volume.dir) == Some(&VolumeAction::Base)),
@@ -248,8 +253,8 @@ fn create_filesystems(
         return IncomingFilesystems::take_over(machine, &task.id, mounts);
     }
 
-    let files =
-        IncomingFilesystems::create(target, task, why_devices_change(machine, &task.identity)?)?;
+    let renumbering = why_devices_change(machine, &task.identity)?;
+    let files = IncomingFilesystems::create(target, task, renumbering)?;
     task.identity
         .admit_migration(files.renumbering)
         .context("task cannot be migrated to this node")?;

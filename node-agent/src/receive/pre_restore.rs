@@ -37,7 +37,7 @@ use crate::transfer::{CHUNK_BYTES, Pages, STORE_QUEUE_CAPACITY, decompress};
 
 /// How many bytes of pages are written per check of the node's free memory. A task may grow during
 /// its migration, and its copy must not get a neighbor killed.
-const ROOM_BYTES: u64 = 8 << 20;
+const MEMORY_CHECK_BYTES: u64 = 8 << 20;
 
 /// Receives the messages of a pre-restore, if the source sends any.
 pub(crate) struct PreRestore {
@@ -116,7 +116,7 @@ impl PreRestore {
         self.state.as_ref().map(TaskState::locks).unwrap_or_default()
     }
 
-    pub(super) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
+    pub(super) async fn receive_chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         self.partial_update.extend_from_slice(&decompress(chunk.coding, chunk.data, CHUNK_BYTES)?);
         ensure!(
             self.partial_update.len() <= UPDATE_BYTES_MAX,
@@ -271,32 +271,23 @@ impl Builder {
         let _context = self.runtime.enter();
         let Self { machine, containers, .. } = &self;
 
-        // Record the paths that the copy mounts or maps. Files that arrive later must not change
-        // them, because overlayfs has them cached.
-        let mut pinned = BTreeMap::new();
-        for (&number, Container { bundle, .. }) in containers {
-            let mut paths = PinnedPaths::new(machine, bundle, self.permits.is_empty());
-            paths.add(
-                bundle.spec.mounts().iter().flatten().map(|mount| mount.destination().as_path()),
-            )?;
-            pinned.insert(number, paths);
-        }
-
+        let mut pinned = self.pin_mount_points()?;
         let mut copy = Target::begin(first, |number| {
             containers[&number].create_init(machine).map_err(io::Error::other)
         })?;
-        let outgoing = self.runtime.block_on(self.connect())?;
+        let outgoing = self.runtime.block_on(self.connect_network())?;
         machine.failpoint_blocking("target-building")?;
 
         // How much may still be written before the node's free memory is checked again.
-        let mut room_bytes = 0;
+        let mut allowance_bytes = 0;
         while let Some(command) = commands.blocking_recv() {
             match command {
                 // This update only announces pages, which arrive on their own connection.
                 Command::Update(Update::Pages) => {
-                    self.write_series(&mut stream, &mut copy, &mut room_bytes)?
+                    self.write_pages(&mut stream, &mut copy, &mut allowance_bytes)?
                 }
                 Command::Update(update) => {
+                    // An update applies to the container that the source has last selected.
                     if let Some(paths) = pinned.get_mut(&copy.selected()) {
                         paths.add(update.mapped_paths())?;
                     }
@@ -306,17 +297,34 @@ impl Builder {
                     for paths in pinned.values() {
                         paths.ensure_unchanged()?;
                     }
-                    let _canceled = done.send(());
+                    // The send fails only if the caller has stopped waiting.
+                    let _ = done.send(());
                 }
                 Command::Complete(state) => {
                     for paths in pinned.values() {
                         paths.ensure_unchanged()?;
                     }
-                    return self.complete(copy, state).map(|()| outgoing);
+                    self.complete(copy, state)?;
+                    return Ok(outgoing);
                 }
             }
         }
         bail!("the pre-restore was abandoned")
+    }
+
+    /// Starts a record, for each container, of the paths that the copy mounts or maps. Files that
+    /// arrive later must not change them, because overlayfs has them cached.
+    fn pin_mount_points(&self) -> Result<BTreeMap<ContainerNumber, PinnedPaths<'_>>> {
+        let receives_files = self.permits.is_empty();
+
+        let mut pinned = BTreeMap::new();
+        for (&number, Container { bundle, .. }) in &self.containers {
+            let mut paths = PinnedPaths::new(&self.machine, bundle, receives_files);
+            let mounts = bundle.spec.mounts().iter().flatten();
+            paths.add(mounts.map(|mount| mount.destination().as_path()))?;
+            pinned.insert(number, paths);
+        }
+        Ok(pinned)
     }
 
     fn wait_for_pages(&self, stream: &mut IncomingPages) -> Result<Option<Pages>> {
@@ -325,25 +333,25 @@ impl Builder {
             .context("migration canceled")?
     }
 
-    fn write_series(
+    fn write_pages(
         &self,
         stream: &mut IncomingPages,
         copy: &mut Target,
-        room_bytes: &mut u64,
+        allowance_bytes: &mut u64,
     ) -> Result<()> {
         while let Some(Pages { process, ranges, data }) = self.wait_for_pages(stream)? {
-            if *room_bytes < ranges.bytes() {
+            if *allowance_bytes < ranges.bytes() {
                 self.machine.failpoint_blocking("target-receiving-pages")?;
-                check_grown_memory(&self.machine, ROOM_BYTES)?;
-                *room_bytes = ROOM_BYTES;
+                check_grown_memory(&self.machine, MEMORY_CHECK_BYTES)?;
+                *allowance_bytes = MEMORY_CHECK_BYTES;
             }
-            *room_bytes -= ranges.bytes();
+            *allowance_bytes -= ranges.bytes();
             copy.write(process, &ranges, &data)?;
         }
         Ok(())
     }
 
-    async fn connect(&self) -> Result<OutgoingBuffer> {
+    async fn connect_network(&self) -> Result<OutgoingBuffer> {
         let id = self.task.instance();
         let init = init_of(&live(&self.machine, &id)?.0).await?;
         connect(&self.machine, &id, (self.task.ip, self.task.floating_ip), &init).await?;
@@ -368,8 +376,8 @@ impl Builder {
         let mut deferred_locks = if shares_files { state.take_locks() } else { BTreeMap::new() };
         with_permits(permits, || Ok(copy.complete(&state)?))?;
 
-        // The main container goes last: once it is held, a restarted agent takes the task for
-        // restored.
+        // The main container, which has the lowest number, goes last: once its shim has it, a
+        // restarted agent assumes that the whole task is restored.
         for (number, Container { member, bundle, .. }) in containers.iter().rev() {
             if self.verify == Verification::Contents {
                 verify::compare(
@@ -380,9 +388,8 @@ impl Builder {
                 )?;
             }
 
-            machine
-                .runtime
-                .adopt_blank(bundle, deferred_locks.remove(number).unwrap_or_default())?;
+            let locks = deferred_locks.remove(number).unwrap_or_default();
+            machine.runtime.adopt_blank(bundle, locks)?;
         }
         Ok(())
     }

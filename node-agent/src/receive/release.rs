@@ -1,4 +1,5 @@
-//! Resumes a restored container once this node owns the task.
+//! Resumes a restored container once this node owns the task. Until then, its shim keeps it frozen
+//! in the restore's last hook. The node's event loop calls this step the *release*.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -35,7 +36,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Delay between attempts to connect a container to the network.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying to resume a restored container. Short, because its clients are waiting.
-pub(crate) const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(crate) const RESUME_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of attempts to connect a restored container to the network before the whole resume fails
 /// and is retried.
 const CONNECT_ATTEMPTS: u32 = 5;
@@ -44,26 +45,31 @@ const CONNECT_ATTEMPTS: u32 = 5;
 pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> InstanceEvent {
     let started_us = unix_us();
     let started = Instant::now();
-    let released = async {
+    let resumed = async {
         target.machine.failpoint("target-committed").await?;
-        try_release(target, id, &target.node.task(id)?).await
+        try_resume(target, id, &target.node.task(id)?).await
     };
 
-    match released.await {
-        Ok(frozen_us) => {
+    match resumed.await {
+        Ok(frozen_at_us) => {
             let step = step(Side::Target, "resume", started_us, started.elapsed());
-            // The freeze time is reported as zero if its start is unknown, as in a retry.
-            let freeze_us = frozen_us
-                .map_or(0, |frozen_us| (started_us + step.took_us).saturating_sub(frozen_us));
+            let resumed_at_us = started_us + step.took_us;
+            let freeze_us = match frozen_at_us {
+                Some(frozen_at_us) => resumed_at_us.saturating_sub(frozen_at_us),
+                // The start of the freeze is unknown, as in a retry.
+                None => 0,
+            };
+
             tokio::join!(sync_files(&target.machine, id), remove_dump(&target.machine, id));
             InstanceEvent::Released { steps: vec![step], freeze_us }
         }
         Err(error) => {
             tracing::warn!("failed to resume container: {error:#}");
-            tokio::time::sleep(RELEASE_RETRY_DELAY).await;
+            tokio::time::sleep(RESUME_RETRY_DELAY).await;
             match exit_status(&target.machine, id).await {
                 Some((exit, reason)) => InstanceEvent::Exited { exit, stable: false, reason },
-                // The container holds the task's only state, so keep it and retry.
+                // The container has the task's only state, so keep it. Reporting it as restored
+                // makes the event loop release it again.
                 None => InstanceEvent::Restored { steps: Vec::new() },
             }
         }
@@ -89,27 +95,30 @@ pub(super) async fn exit_status(
 /// Resumes a restored container, once it has a lease if it needs one. Returns the time at which the
 /// migration's source node froze it, in Unix µs. Safe to retry until the container exits.
 #[tracing::instrument(name = "resume", level = "debug", skip_all)]
-pub(super) async fn try_release(
+pub(super) async fn try_resume(
     target: &MigrationTarget,
     id: &InstanceId,
     task: &TaskAssignment,
 ) -> Result<Option<u64>> {
-    let lease = lifecycle::lease(&target.lifecycle, task).await?;
+    let lease = lifecycle::wait_for_lease(&target.lifecycle, task).await?;
     // Only the first attempt has the buffers, and only if the agent hasn't restarted since the
     // restore.
     let packets = target.lifecycle.packets.take(id);
     let frozen_us = packets.as_ref().map(|packets| packets.frozen_us);
     let resume = resume_containers(target, id, lease);
 
-    // The container's sockets are restored, so no packet will trigger a TCP reset.
+    // Connecting is safe before the container runs: its sockets are restored, so no packet will
+    // trigger a TCP reset.
     match packets {
         // Resume and connect concurrently, since both take time. Outgoing packets are buffered
         // until the container is connected.
         Some(packets) => {
             let (resumed, connected) =
                 tokio::join!(resume, connect(&target.machine, id, task.ip, Some(packets)));
-            resumed.and(connected)?;
+            resumed?;
+            connected?;
         }
+        // Nothing buffers the outgoing packets, so the container must be connected first.
         None => {
             open_loopback(&target.machine, id).await?;
             connect(&target.machine, id, task.ip, None).await?;
@@ -143,21 +152,22 @@ fn thaw_containers(machine: &Machine, id: &InstanceId, lease: Option<u64>) -> Re
         take_locks(machine, id)?;
     }
 
-    // All containers resume together. The main container goes last: while it is still held, a
-    // restarted agent releases all of them.
-    let mut released = Vec::new();
+    // The main container, which is the first member, is resumed last: as long as it waits in its
+    // hook, a restarted agent resumes all containers again.
+    let mut containers = Vec::new();
     for member in members.iter().rev() {
         let (container, _) = live(machine, member)?;
-        // Setting the lease returns the shim's state. The reply to the hook releases a sidecar.
-        if container.lease(lease)?.held == Some(RestoreHook::PostRestore) && !member.is_main() {
-            container.reply_to_hook(RestoreHook::PostRestore, true)?;
+        let state = container.lease(lease)?;
+        let waits_in_hook = state.held == Some(RestoreHook::PostRestore);
+        if waits_in_hook && !member.is_main() {
+            leave_last_hook(&container)?;
         }
-        released.push(container);
+        containers.push(container);
     }
 
-    // `run` releases the main container, which comes first here, and waits for each one to run.
-    for container in released.iter().rev() {
-        run(container)?;
+    // This resumes the main container first, and only waits for the sidecars.
+    for container in containers.iter().rev() {
+        resume_and_wait(container)?;
     }
 
     // The memory limit goes last, because CRIU's code was charged to the containers until now.
@@ -256,7 +266,7 @@ async fn unblock_traffic(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<
 
 /// Lets CRIU resume the container and waits until it is running. Returns at once if an earlier
 /// attempt already resumed it.
-fn run(container: &Container) -> Result<()> {
+fn resume_and_wait(container: &Container) -> Result<()> {
     let mut events = container.events()?;
     let deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
@@ -267,7 +277,7 @@ fn run(container: &Container) -> Result<()> {
                 ContainerPhase::Running => return Ok(()),
                 ContainerPhase::Exited => bail!("the container has exited"),
                 _ if state.held == Some(RestoreHook::PostRestore) => {
-                    container.reply_to_hook(RestoreHook::PostRestore, true)?;
+                    leave_last_hook(container)?;
                 }
                 _ => {}
             },
@@ -280,4 +290,11 @@ fn run(container: &Container) -> Result<()> {
             | ShimEvent::PagesLoaded { .. } => {}
         }
     }
+}
+
+/// Lets a container that waits in the last hook of its restore go on, and so run.
+fn leave_last_hook(container: &Container) -> Result<()> {
+    let proceed = true;
+    container.reply_to_hook(RestoreHook::PostRestore, proceed)?;
+    Ok(())
 }

@@ -50,6 +50,7 @@ pub(crate) fn check_requirements(
     let demand: TaskDemand =
         serde_json::from_slice(needs).context("failed to parse the task's requirements")?;
     let TaskDemand { ref needs, written_bytes, .. } = demand;
+
     let mut offer =
         TargetCapacity::measure(needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
     // The reserve is off limits, but blocks that this node already has need no new space.
@@ -57,13 +58,16 @@ pub(crate) fn check_requirements(
         + stored_volume_bytes(machine, copies, &demand);
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
 
-    let mut unmet = needs.unmet(&offer);
-    unmet.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
-    let allowed_bytes = machine.limits.container_files_bytes;
+    let mut blockers = needs.unmet(&offer);
+    blockers.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
+    let mut unmet: Vec<_> = blockers.into_iter().map(UnmetRequirement::Blocker).collect();
+
     // ext4 lets the metadata of a full layer exceed the limit slightly, so 1/32 is tolerated.
-    let oversized_layer = (written_bytes - written_bytes / 32 > allowed_bytes)
-        .then_some(UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes });
-    Ok((demand, unmet.into_iter().map(UnmetRequirement::Blocker).chain(oversized_layer).collect()))
+    let allowed_bytes = machine.limits.container_files_bytes;
+    if written_bytes - written_bytes / 32 > allowed_bytes {
+        unmet.push(UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes });
+    }
+    Ok((demand, unmet))
 }
 
 /// Returns how much of a task's volumes this node has in replicas and bases.

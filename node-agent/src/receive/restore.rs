@@ -20,7 +20,7 @@ use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
 
 use super::MigrationTarget;
-use super::fetch::fetch;
+use super::fetch::spawn_postcopy_fetch;
 use super::inbox::ReceivedTask;
 use crate::instance::{
     FreezePriority, InstanceContainer, active_containers, continue_totals, list_containers, live,
@@ -148,7 +148,7 @@ impl PreparedRestore {
         mut received: ReceivedTask,
         clock: &mut Stopwatch,
     ) -> Result<()> {
-        // Usually the stream's messages have done this already.
+        // Start buffering packets, unless a message of the stream has caused that, as is usual.
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;
 
@@ -162,11 +162,12 @@ impl PreparedRestore {
             restored.ok().context("timed out waiting for the container to be restored")??;
         clock.lap("restore processes");
 
-        let Self { target, id, .. } = &*self;
-        resolve_peers(&target.machine, pid);
+        resolve_peers(&self.target.machine, pid);
         self.continue_totals(received.metadata.totals);
         if let Some(health) = received.metadata.health {
+            let Self { target, id, .. } = &*self;
             save_health(&target.machine, id, &health);
+            // `health` is the main container's. The task's also depends on its sidecars.
             let status = if self.sidecars.is_empty() {
                 health.status
             } else {
@@ -174,6 +175,7 @@ impl PreparedRestore {
             };
             target.node.send_event(id, InstanceEvent::HealthChanged(status)).await;
         }
+
         // The packets stay buffered until the task is resumed.
         let incoming = self.incoming.take().context("the task was already restored")?;
         let packets = PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us };
@@ -213,57 +215,37 @@ impl PreparedRestore {
         received: &mut ReceivedTask,
         clock: &mut Stopwatch,
     ) -> Result<(i32, OutgoingBuffer)> {
+        // Cloned, because `self` is borrowed mutably while these are in use.
         let target = &self.target.clone();
         let id = &self.id.clone();
 
+        // Memory that arrived as pages is filled in by a pager, which may outlast the restore.
         if !received.memory.is_empty() {
             target.node.send_event(id, InstanceEvent::Filling).await;
         }
 
         // Keeps the reserved device numbers from going to the mounts that CRIU creates.
-        let _setup = target.machine.runtime.device_numbers().guard_setup();
-        // The main container, number 0, goes first, because the sidecars join its namespaces.
-        start_restore(&self.container, received.memory.remove(&0)).await?;
-        fetch(target, id);
+        let _setup_guard = target.machine.runtime.device_numbers().guard_setup();
+        // The main container goes first, because the sidecars join its namespaces.
+        start_restore(&self.container, received.memory.remove(&InstanceContainer::MAIN_NUMBER))
+            .await?;
+        spawn_postcopy_fetch(target, id);
 
-        // CRIU stops once it has created the namespaces, so that the agent can connect the network.
-        // If a step fails here, CRIU has probably died, and the shim's reason is the better one.
+        // CRIU waits once it has created the namespaces, so that the agent can connect the network.
         let pid = wait_for_hook(&mut self.events, RestoreHook::SetupNamespaces).await?;
         target.machine.failpoint("target-joining").await?;
         let init = match init_of(&self.container).await {
             Ok(init) => init,
-            Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
+            Err(error) => return Err(self.prefer_criu_error(error).await),
         };
         clock.lap("restore namespaces");
 
-        let connected = connect_namespace(
-            &target.machine,
-            id,
-            (self.ip, self.floating_ip, self.secondary_ip),
-            &init,
-        )
-        .await;
-
-        clock.lap("connect");
-        let continued = async {
-            let outgoing = connected?;
-            continue_hook(&self.container, RestoreHook::SetupNamespaces).await.map(|()| outgoing)
-        };
-        let outgoing = match continued.await {
+        let outgoing = match self.connect_and_let_criu_continue(&init, clock).await {
             Ok(outgoing) => outgoing,
-            Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
+            Err(error) => return Err(self.prefer_criu_error(error).await),
         };
 
-        // In a shared PID namespace, `await_processes` restores the sidecars one at a time instead.
-        if !self.share_processes {
-            for Sidecar { member, container, .. } in &self.sidecars {
-                start_restore(container, received.memory.remove(&member.number)).await?;
-            }
-        }
-
-        // Runs while CRIU creates the processes, none of which has executed yet.
-        route_flows(&self.target.machine, &received.metadata).await?;
-        self.await_processes(std::mem::take(&mut received.memory)).await?;
+        self.restore_processes(received).await?;
         target.machine.failpoint("target-restoring").await?;
 
         // All sockets exist now, so the task's connections to itself can't be reset.
@@ -273,6 +255,61 @@ impl PreparedRestore {
         wake_senders(&target.machine, id);
 
         Ok((pid, outgoing))
+    }
+
+    /// Returns why CRIU has failed, if the shim reports that, and otherwise `error`. A step that
+    /// fails while CRIU should be waiting in a hook has probably failed because CRIU died.
+    async fn prefer_criu_error(&mut self, error: anyhow::Error) -> anyhow::Error {
+        failure_reason(&mut self.events).await.unwrap_or(error)
+    }
+
+    /// Connects the task's network while CRIU waits in its `SetupNamespaces` hook, and ends that
+    /// wait. Returns the buffer of the packets that the task sends.
+    async fn connect_and_let_criu_continue(
+        &self,
+        init: &ProcessHandle,
+        clock: &mut Stopwatch,
+    ) -> Result<OutgoingBuffer> {
+        let connected = self.connect_namespace(init).await;
+        clock.lap("connect");
+        let outgoing = connected?;
+
+        continue_hook(&self.container, RestoreHook::SetupNamespaces).await?;
+        Ok(outgoing)
+    }
+
+    /// Connects the restored network namespace, with external traffic and the loopback interface
+    /// still blocked.
+    async fn connect_namespace(&self, init: &ProcessHandle) -> Result<OutgoingBuffer> {
+        let machine = &self.target.machine;
+        let namespace = netns_of(init)?;
+        let blocked = blocking(move || Ok(loopback::block(namespace)?)).await;
+        blocked.context("failed to block the container's loopback interface")?;
+        connect(machine, &self.id, (self.ip, self.floating_ip), init).await?;
+
+        if let Some(secondary_ip) = self.secondary_ip {
+            let added = add_loopback_address(&NetNs::from(netns_of(init)?), secondary_ip).await;
+            added.with_context(|| {
+                format!("failed to add secondary address {secondary_ip} to the container")
+            })?;
+        }
+
+        Ok(machine.network()?.buffer_outgoing(&self.id.to_string()).await?)
+    }
+
+    /// Restores the sidecars beside the main container, whose restore is under way, and waits until
+    /// the processes of all containers exist.
+    async fn restore_processes(&mut self, received: &mut ReceivedTask) -> Result<()> {
+        // In a shared PID namespace, `await_processes` restores the sidecars one at a time instead.
+        if !self.share_processes {
+            for Sidecar { member, container, .. } in &self.sidecars {
+                start_restore(container, received.memory.remove(&member.number)).await?;
+            }
+        }
+
+        // Runs while CRIU creates the processes, none of which has executed yet.
+        route_flows(&self.target.machine, &received.metadata).await?;
+        self.await_processes(std::mem::take(&mut received.memory)).await
     }
 
     /// Runs before the commit, so that no scrape sees the counters start from zero.
@@ -295,19 +332,22 @@ impl PreparedRestore {
     /// starts watching those that will be restored.
     fn register_sidecars(&mut self, metadata: &TaskMetadata) -> Result<()> {
         let machine = &self.target.machine;
+        // The first one is the main container.
         for member in list_containers(machine, &self.id)?.into_iter().skip(1) {
             let reported = metadata.secondary_containers.get(&member.name).with_context(|| {
                 format!("the migration source has no container {}", member.name)
             })?;
             if let Some(finished) = &reported.finished {
                 member.record_finished(machine, finished)?;
-                // Release the waiting CRIU. An init container has neither a shim nor a CRIU process
-                // on the target.
-                let _released = live(machine, &member).map(|(container, _)| container.release());
+                // Nothing is restored, so shut down the shim and its waiting CRIU. An init
+                // container has neither on the target.
+                if let Ok((container, _)) = live(machine, &member) {
+                    let _ = container.release();
+                }
                 continue;
             }
 
-            for health in reported.health.iter() {
+            if let Some(health) = &reported.health {
                 save_health(machine, &member, health);
             }
 
@@ -343,7 +383,7 @@ impl PreparedRestore {
     /// the last check before the migration commits, so it queries the container's shim directly
     /// instead of relying on events that may not have arrived yet. Returns how long verifying the
     /// restored processes took, in microseconds.
-    pub(crate) async fn ensure_held(&mut self) -> Result<u64> {
+    pub(crate) async fn ensure_still_frozen(&mut self) -> Result<u64> {
         for Sidecar { member, container, .. } in &self.sidecars {
             let container = container.clone();
             let state = blocking(move || Ok(container.status()?)).await?;
@@ -360,13 +400,12 @@ impl PreparedRestore {
             return Ok(state.verified_us);
         }
 
-        Err(failure_reason(&mut self.events)
-            .await
-            .unwrap_or_else(|| anyhow!("CRIU's restore ended before the migration was committed")))
+        let error = anyhow!("CRIU's restore ended before the migration was committed");
+        Err(self.prefer_criu_error(error).await)
     }
 
     /// Abandons the restore and forwards the buffered packets to the node that still runs the task.
-    pub(crate) async fn abort(mut self) {
+    pub(crate) async fn return_buffered_packets(mut self) {
         let Some(incoming) = self.incoming.take() else { return };
         if !self.buffering {
             return;
@@ -407,29 +446,6 @@ async fn start_restore(container: &Container, memory: Option<SealedStore>) -> Re
         None => Ok(container.restore()?),
     };
     blocking(restore).await.map(drop)
-}
-
-/// Connects the restored network namespace, with external traffic and the loopback interface still
-/// blocked.
-async fn connect_namespace(
-    machine: &Machine,
-    id: &InstanceId,
-    (ip, floating_ip, secondary_ip): (Ipv4Addr, Option<FloatingIp>, Option<Ipv4Addr>),
-    init: &ProcessHandle,
-) -> Result<OutgoingBuffer> {
-    let namespace = netns_of(init)?;
-    let blocked = blocking(move || Ok(loopback::block(namespace)?)).await;
-    blocked.context("failed to block the container's loopback interface")?;
-    connect(machine, id, (ip, floating_ip), init).await?;
-
-    if let Some(secondary_ip) = secondary_ip {
-        let added = add_loopback_address(&NetNs::from(netns_of(init)?), secondary_ip).await;
-        added.with_context(|| {
-            format!("failed to add secondary address {secondary_ip} to the container")
-        })?;
-    }
-
-    Ok(machine.network()?.buffer_outgoing(&id.to_string()).await?)
 }
 
 /// Looks up which nodes host the TCP peers of a restored task, so that its first packets need not

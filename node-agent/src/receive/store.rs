@@ -88,13 +88,7 @@ impl PageWriter {
         let declared_bytes = needs_bytes.saturating_add(needs.disk_bytes);
         let reservation = target.budget.reserve(needs_bytes)?;
         let members = list_containers(&target.machine, id)?;
-        let container_count = members.len() as u64;
-
-        // Each container's store may keep `store_bytes` in RAM. The usage per container is unknown,
-        // so the reservation is split only if it is too small for the whole task.
-        let divided_bytes = reservation.bytes / container_count / PAGE_BYTES * PAGE_BYTES;
-        let store_bytes =
-            if reservation.bytes >= needs_bytes { reservation.bytes } else { divided_bytes };
+        let store_bytes = ram_bytes_per_store(reservation.bytes, needs_bytes, members.len());
         let mut memory = TaskStores {
             stores: BTreeMap::new(),
             machine: target.machine.clone(),
@@ -105,19 +99,14 @@ impl PageWriter {
 
         // Create the main container's store even if no page arrives for it. It then gets a pager,
         // which reports when the task has all of its memory.
-        memory.store(0)?;
-        let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
-        let work = spawn_blocking(move || {
-            while let Some(command) =
-                inbox.blocking_recv().filter(|command| !matches!(command, StoreCommand::Stop))
-            {
-                apply(&mut memory, command)?;
-                check_size_limit(memory.stores.values(), declared_bytes)?;
-            }
-            Ok(memory.stores)
-        });
+        memory.container_store(InstanceContainer::MAIN_NUMBER)?;
 
-        target.stores.send_modify(|stores| drop(stores.insert(id.clone(), commands.clone())));
+        let (commands, inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
+        let work = spawn_blocking(move || apply_until_stopped(memory, inbox, declared_bytes));
+
+        target.stores.send_modify(|stores| {
+            stores.insert(id.clone(), commands.clone());
+        });
         let registration = StoreRegistration { stores: target.stores.clone(), id: id.clone() };
         Ok(PageWriter { commands, work, _reservation: reservation, _registration: registration })
     }
@@ -158,20 +147,25 @@ struct TaskStores {
 impl TaskStores {
     /// Returns the store for the received memory pages of a process's container, and the process's
     /// PID within that container.
-    fn store(&mut self, process: u32) -> Result<(&mut PageStore, u32)> {
+    fn store_and_pid(&mut self, process: u32) -> Result<(&mut PageStore, u32)> {
         let (container, pid) = container_and_pid(process);
         ensure!(
             (container as usize) < self.members.len(),
             "process {process} belongs to no container of the task"
         );
 
+        Ok((self.container_store(container)?, pid))
+    }
+
+    /// Returns a container's store, and creates it if necessary.
+    fn container_store(&mut self, container: u32) -> Result<&mut PageStore> {
         let store = match self.stores.entry(container) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
                 new.insert(PageStore::create(&self.machine.config.data_dir, self.store_bytes)?)
             }
         };
-        Ok((store, pid))
+        Ok(store)
     }
 
     fn add_memfd(&mut self, message: &MigrateMemfd) -> Result<()> {
@@ -181,9 +175,35 @@ impl TaskStores {
         let cgroup = cgroup.memory_dir().context("a memfd's container has no memory cgroup")?;
         let spare = |mount: &Path| self.spare_files.take(member.number, mount);
         let memfd = IncomingMemfd::create(announced_memfd(message), cgroup, spare);
-        let (store, number) = self.store(message.process)?;
+        let (store, number) = self.store_and_pid(message.process)?;
         Ok(store.add_memfd(number, memfd.context("failed to create a memfd")?)?)
     }
+}
+
+/// Returns how much each container's store may keep in RAM. The usage per container is unknown, so
+/// the reservation is split only if it is too small for the whole task.
+fn ram_bytes_per_store(reserved_bytes: u64, needs_bytes: u64, container_count: usize) -> u64 {
+    if reserved_bytes >= needs_bytes {
+        return reserved_bytes;
+    }
+    let share_bytes = reserved_bytes / container_count as u64;
+    share_bytes / PAGE_BYTES * PAGE_BYTES
+}
+
+/// The body of the thread that stores pages. Returns the stores by container index.
+fn apply_until_stopped(
+    mut memory: TaskStores,
+    mut commands: mpsc::Receiver<StoreCommand>,
+    declared_bytes: u64,
+) -> Result<BTreeMap<u32, PageStore>> {
+    while let Some(command) = commands.blocking_recv() {
+        if matches!(command, StoreCommand::Stop) {
+            break;
+        }
+        apply(&mut memory, command)?;
+        check_size_limit(memory.stores.values(), declared_bytes)?;
+    }
+    Ok(memory.stores)
 }
 
 fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
@@ -191,18 +211,19 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
         StoreCommand::Pages(message) => write(memory, decode(message)?)?,
         StoreCommand::Decoded(pages) => write(memory, pages)?,
         StoreCommand::Drop(message) => {
-            let (store, pid) = memory.store(message.process)?;
+            let (store, pid) = memory.store_and_pid(message.process)?;
             store.drop_pages(pid, &ranges(&message.runs)?)?;
         }
         StoreCommand::Missing(message) => {
-            let (store, pid) = memory.store(message.process)?;
+            let (store, pid) = memory.store_and_pid(message.process)?;
             store.mark_missing(pid, &ranges(&message.runs)?)?;
         }
         StoreCommand::Forget(process) => {
-            memory.store(process).map(|(store, pid)| store.remove_process(pid))?
+            let (store, pid) = memory.store_and_pid(process)?;
+            store.remove_process(pid);
         }
         StoreCommand::Carried(message) => {
-            let (store, pid) = memory.store(message.process)?;
+            let (store, pid) = memory.store_and_pid(message.process)?;
             store.set_excluded(pid, ranges(&message.runs)?)?;
         }
         StoreCommand::Memfd(message) => memory.add_memfd(&message)?,
@@ -215,7 +236,7 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
 }
 
 fn write(memory: &mut TaskStores, pages: Pages) -> Result<()> {
-    let (store, pid) = memory.store(pages.process)?;
+    let (store, pid) = memory.store_and_pid(pages.process)?;
     let mut rest = pages.data;
     for span in pages.ranges.iter() {
         let bytes = rest.split_to(usize::try_from(span.bytes())?);

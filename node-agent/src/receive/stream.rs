@@ -58,24 +58,25 @@ pub(crate) async fn receive_all(
     responses: &ResponseSender<MigrateResponse>,
     clock: &mut Stopwatch,
 ) -> Result<ReceivedTask> {
-    let mut between_rounds = true;
+    let mut is_new_round = true;
     loop {
         let request =
             requests.next().await.context("the migration source's stream ended unexpectedly")?;
         let request = request.map_err(|status| {
             anyhow!("the migration source's stream failed: {}", agent_error_message(&status))
         })?;
-        inbox.count(&request);
+        inbox.count_bytes(&request);
 
-        if std::mem::take(&mut between_rounds) {
+        if is_new_round {
             // Reset the timer for each round, so that the final timings cover only the data sent
             // during the freeze.
             *clock = Stopwatch::start(Side::Target);
+            is_new_round = false;
         }
 
         match request.message {
             Some(Message::Chunk(chunk)) if chunk.archive == PRE_RESTORE_ARCHIVE => {
-                inbox.pre_restore.chunk(chunk).await?
+                inbox.pre_restore.receive_chunk(chunk).await?
             }
             Some(Message::Chunk(chunk)) => {
                 // The source sends the metadata and `Carried` only after it has frozen the task,
@@ -83,41 +84,30 @@ pub(crate) async fn receive_all(
                 if chunk.archive == METADATA_ARCHIVE {
                     prepared.on_source_frozen().await?;
                 }
-                inbox.chunk(chunk).await?;
+                inbox.write_chunk(chunk).await?;
             }
-            Some(Message::Pages(pages)) => inbox.memory(StoreCommand::Pages(pages)).await?,
-            Some(Message::Drop(drop)) => inbox.memory(StoreCommand::Drop(drop)).await?,
+            Some(Message::Pages(pages)) => inbox.update_memory(StoreCommand::Pages(pages)).await?,
+            Some(Message::Drop(drop)) => inbox.update_memory(StoreCommand::Drop(drop)).await?,
             Some(Message::Forget(forget)) => {
-                inbox.memory(StoreCommand::Forget(forget.process)).await?
+                inbox.update_memory(StoreCommand::Forget(forget.process)).await?
             }
             Some(Message::Carried(carried)) => {
                 prepared.on_source_frozen().await?;
-                inbox.memory(StoreCommand::Carried(carried)).await?;
+                inbox.update_memory(StoreCommand::Carried(carried)).await?;
             }
-            Some(Message::Missing(missing)) => inbox.memory(StoreCommand::Missing(missing)).await?,
-            Some(Message::Memfd(memfd)) => inbox.memory(StoreCommand::Memfd(memfd)).await?,
+            Some(Message::Missing(missing)) => {
+                inbox.update_memory(StoreCommand::Missing(missing)).await?
+            }
+            Some(Message::Memfd(memfd)) => inbox.update_memory(StoreCommand::Memfd(memfd)).await?,
             Some(Message::Volume(volume)) => inbox.send_baseline(volume, responses.clone()).await?,
-            // A pre-copy round has ended, so the task still runs.
             Some(Message::Round(round)) => {
-                prepared.on_precopy_round();
-                inbox.is_precopy = true;
-                let position = inbox.drain().await?;
-                inbox.flush();
-
-                let pre_restore_failure = inbox.pre_restore.drain().await;
-                let stored = MigrateStored { round: round.number, position, pre_restore_failure };
+                let stored = finish_precopy_round(&mut inbox, prepared, round.number).await?;
                 respond(responses, migrate_response::Message::Stored(stored)).await;
-
-                between_rounds = true;
+                is_new_round = true;
             }
-            // The source is about to freeze the task. `Ready` carries this node's time, from which
-            // the source learns how far the clocks are apart.
             Some(Message::Freezing(_)) => {
-                inbox.is_precopy = false;
-                if !inbox.pre_restore.is_used() {
-                    prepared.start_criu().await?;
-                }
-                prepared.prepare_for_freeze().await;
+                get_ready_for_freeze(&mut inbox, prepared).await?;
+                // From this node's time, the source learns how far the clocks are apart.
                 respond(responses, migrate_response::Message::Ready(unix_us())).await;
             }
             Some(Message::End(end)) => return inbox.finish(end.bytes, clock).await,
@@ -126,4 +116,31 @@ pub(crate) async fn receive_all(
             None => bail!("the source sent a message that this agent version does not support"),
         }
     }
+}
+
+/// Waits until a pre-copy round's data is written, and returns the acknowledgment for the source.
+async fn finish_precopy_round(
+    inbox: &mut Inbox,
+    prepared: &mut PreparedRestore,
+    round: u32,
+) -> Result<MigrateStored> {
+    // The task still runs, even if the source had announced its freeze.
+    prepared.on_precopy_round();
+    inbox.is_precopy = true;
+
+    let received_bytes = inbox.drain().await?;
+    inbox.start_background_sync();
+
+    let pre_restore_failure = inbox.pre_restore.drain().await;
+    Ok(MigrateStored { round, position: received_bytes, pre_restore_failure })
+}
+
+/// Does the slow parts of the restore's setup, just before the source freezes the task.
+async fn get_ready_for_freeze(inbox: &mut Inbox, prepared: &mut PreparedRestore) -> Result<()> {
+    inbox.is_precopy = false;
+    if !inbox.pre_restore.is_used() {
+        prepared.start_criu().await?;
+    }
+    prepared.prepare_for_freeze().await;
+    Ok(())
 }

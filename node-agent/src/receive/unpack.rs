@@ -4,6 +4,7 @@
 use std::fs::{Metadata, Permissions, set_permissions};
 use std::io::{BufReader, Read};
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
 
@@ -35,6 +36,10 @@ const METADATA_BYTES_MAX: u64 = 8 << 20;
 /// Maximum size of the list of file checksums that a migration's source sends, in bytes. It takes
 /// about 100 bytes per file plus 30 per MiB of data.
 const CHECKSUMS_BYTES_MAX: u64 = 256 << 20;
+
+/// Ranges of UIDs and GIDs that may own received files.
+const ALL_IDS: Range<u32> = 0..u32::MAX;
+const ROOT_ONLY: Range<u32> = 0..1;
 
 /// The result of unpacking one pre-copy round of an archive (a file tree, volume or metadata that a
 /// migration's source sends).
@@ -95,26 +100,13 @@ pub(crate) fn unpack_round(
 
     // Three archives are JSON documents, which are returned instead of written.
     if *archive == Archive::Metadata {
-        let mut json = Vec::new();
-        reader.take(METADATA_BYTES_MAX).read_to_end(&mut json)?;
-        let metadata = serde_json::from_slice(&json)
-            .with_context(|| "failed to parse the task metadata from the source")?;
-        return Ok(UnpackedArchive::Metadata(metadata));
+        return Ok(UnpackedArchive::Metadata(read_metadata(reader)?));
     }
-
     if *archive == Archive::Checksums {
-        // `verify` is `None` for a checkpoint, which may or may not have checksums.
-        let is_wanted = incoming.verify.is_none_or(|verify| verify == Verification::Contents);
-        ensure!(is_wanted, "the source sent checksums that were not requested");
-        let list = serde_json::from_reader(BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)))
-            .with_context(|| "failed to parse the source's checksums")?;
-        return Ok(UnpackedArchive::Checksums(list));
+        return Ok(UnpackedArchive::Checksums(read_checksums(incoming, reader)?));
     }
-
     if *archive == Archive::PageCache {
-        let cache = serde_json::from_reader(BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)))
-            .with_context(|| "failed to parse the source's list of cached files")?;
-        return Ok(UnpackedArchive::PageCache(cache));
+        return Ok(UnpackedArchive::PageCache(read_page_cache(reader)?));
     }
 
     machine.failpoint_blocking("target-unpacking")?;
@@ -129,46 +121,65 @@ pub(crate) fn unpack_round(
     // Reading fails once the disk is down to its reserve.
     let mut reader = machine.limits.reserve.guard(reader);
     files.apply(&mut reader, is_precopy)?;
-    adapt_files(machine, incoming, member, archive)?;
+    check_and_adapt_files(machine, incoming, member, archive)?;
 
     Ok(UnpackedArchive::Files(files))
 }
 
+fn read_metadata(reader: ArchiveReader) -> Result<TaskMetadata> {
+    let mut json = Vec::new();
+    reader.take(METADATA_BYTES_MAX).read_to_end(&mut json)?;
+    serde_json::from_slice(&json)
+        .with_context(|| "failed to parse the task metadata from the source")
+}
+
+fn read_checksums(incoming: &IncomingTask, reader: ArchiveReader) -> Result<TreeChecksums> {
+    // `verify` is `None` for a checkpoint, which may or may not have checksums.
+    let is_wanted = incoming.verify.is_none_or(|verify| verify == Verification::Contents);
+    ensure!(is_wanted, "the source sent checksums that were not requested");
+
+    serde_json::from_reader(BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)))
+        .with_context(|| "failed to parse the source's checksums")
+}
+
+fn read_page_cache(reader: ArchiveReader) -> Result<PageCache> {
+    serde_json::from_reader(BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)))
+        .with_context(|| "failed to parse the source's list of cached files")
+}
+
 /// Checks the files of an archive that has just been unpacked, and gives them this node's IDs.
-fn adapt_files(
+fn check_and_adapt_files(
     machine: &Machine,
     incoming: &IncomingTask,
-    id: &InstanceContainer,
+    member: &InstanceContainer,
     archive: &Archive,
 ) -> Result<()> {
     match archive {
+        // CRIU's images.
         Archive::Checkpoint => {
             let first_id = machine.root_id(incoming.ip)?;
             // This must come first, because it checks that the directory contains only regular
             // files.
-            restrict_access(&dump_dir(machine, id), first_id)?;
-            remap_host_ids(&dump_dir(machine, id), first_id)?;
+            restrict_access(&dump_dir(machine, member), first_id)?;
+            remap_host_ids(&dump_dir(machine, member), first_id)?;
         }
         // A tmpfs has host IDs as owners, and a checkpoint may come from a task with another range.
         Archive::Tmpfs(path) => {
             let first_id = machine.root_id(incoming.ip)?;
-            if let Some(previous) =
-                incoming.previous_first_id.filter(|previous| *previous != first_id)
+            if let Some(previous_first_id) = incoming.previous_first_id
+                && previous_first_id != first_id
             {
                 let tmpfs = machine
-                    .bundle(id)?
+                    .bundle(member)?
                     .filesystems()
                     .into_iter()
-                    .find(|filesystem| filesystem.destination == *path);
-                shift_owners(
-                    &tmpfs.context("the container has no such tmpfs")?.files,
-                    previous,
-                    first_id,
-                )?;
+                    .find(|filesystem| filesystem.destination == *path)
+                    .context("the container has no such tmpfs")?;
+                shift_owners(&tmpfs.files, previous_first_id, first_id)?;
             }
         }
-        Archive::Log => ensure_regular_files(&log_dir(machine, id))?,
-        Archive::PreviousLog => ensure_regular_files(&previous_log_dir(machine, id))?,
+        Archive::Log => ensure_regular_files(&log_dir(machine, member))?,
+        Archive::PreviousLog => ensure_regular_files(&previous_log_dir(machine, member))?,
         Archive::Metadata
         | Archive::Checksums
         | Archive::PageCache
@@ -187,46 +198,62 @@ pub(super) fn open_tree(
     archive: &Archive,
     dir: &Path,
 ) -> Result<Tree> {
-    let tree = Tree::open(dir)?.with_policy(allowed(machine, incoming, id, archive)?);
+    let tree = Tree::open(dir)?.with_policy(tree_policy(machine, incoming, id, archive)?);
     Ok(tree.with_max_bytes(size_limit(machine, &incoming.needs, archive)?))
 }
 
-/// Returns the file types and owners that an archive received from a migration's source may
-/// contain.
-fn allowed(
+/// Returns the file types and owners that an archive may contain. The migration's source isn't
+/// trusted, so each archive gets only what it needs.
+fn tree_policy(
     machine: &Machine,
     incoming: &IncomingTask,
-    id: &InstanceContainer,
+    member: &InstanceContainer,
     archive: &Archive,
 ) -> Result<TreePolicy> {
-    // Each range of owners is a first ID and a count.
-    let source_host_ids = (
-        incoming.previous_first_id.map_or_else(|| machine.root_id(incoming.ip), Ok)?,
-        IDS_PER_CONTAINER,
-    );
+    // A migration keeps the task's range of host IDs, but a checkpoint may have had another one.
+    let source_first_id = match incoming.previous_first_id {
+        Some(first_id) => first_id,
+        None => machine.root_id(incoming.ip)?,
+    };
 
-    let (purpose, owners) = match archive {
-        // A writable layer has the IDs that the container sees, and a tmpfs has the host's.
+    let policy = match archive {
+        // A writable layer's files have the owners that the container sees: the usual IDs, and any
+        // higher ones that its user namespace maps.
         Archive::Files => {
-            let map = machine.bundle(id)?.idmap.context("the container has no user namespace")?;
-            let mapped = map.extents().into_iter().map(|[first, _, count]| (first, count));
-            (TreePurpose::Layer, mapped.chain([(0, IDS_PER_CONTAINER)]).collect())
+            let map =
+                machine.bundle(member)?.idmap.context("the container has no user namespace")?;
+            let mut owners = Vec::new();
+            for [first_container_id, _first_host_id, count] in map.extents() {
+                owners.push(id_range(first_container_id, count));
+            }
+            owners.push(0..IDS_PER_CONTAINER);
+            TreePolicy { purpose: TreePurpose::Layer, owners }
         }
-        Archive::Tmpfs(_) => (TreePurpose::Data, vec![source_host_ids]),
+        // The files of a tmpfs have host IDs, from the range that the task had on the source.
+        Archive::Tmpfs(_) => {
+            let host_ids = id_range(source_first_id, IDS_PER_CONTAINER);
+            TreePolicy { purpose: TreePurpose::Data, owners: vec![host_ids] }
+        }
         // A volume outlives images and may hold files owned by any of their users. Its mount maps
         // all IDs.
-        Archive::Blocks(_) => (TreePurpose::Data, vec![(0, u32::MAX)]),
-        // Everything else belongs to root.
+        Archive::Blocks(_) => TreePolicy { purpose: TreePurpose::Data, owners: vec![ALL_IDS] },
+        // These are written by the source's agent, shim or CRIU, not by the task. They are plain
+        // files that belong to root.
         Archive::Metadata
         | Archive::Checksums
         | Archive::PageCache
         | Archive::Checkpoint
         | Archive::Log
         | Archive::PreviousLog
-        | Archive::Sidecar(..) => (TreePurpose::PlainFiles, vec![(0, 1)]),
+        | Archive::Sidecar(..) => {
+            TreePolicy { purpose: TreePurpose::PlainFiles, owners: vec![ROOT_ONLY] }
+        }
     };
-    let range = |(first, count): (u32, u32)| first..first.saturating_add(count);
-    Ok(TreePolicy { purpose, owners: owners.into_iter().map(range).collect() })
+    Ok(policy)
+}
+
+fn id_range(first: u32, count: u32) -> Range<u32> {
+    first..first.saturating_add(count)
 }
 
 /// Returns the size limit for one incoming file tree. The limit is generous, because the size that

@@ -39,7 +39,8 @@ impl IncomingVolume {
     ) -> Result<(Self, LocalReplica)> {
         let local = local_volume(&target.machine, &volume.dir);
         let (mut replica, is_failover_replica) = if task.is_from_checkpoint() {
-            (local.open_replica(&target.machine, volume.size_bytes)?, false)
+            let is_failover_replica = false;
+            (local.open_replica(&target.machine, volume.size_bytes)?, is_failover_replica)
         } else {
             open_for_migration(target, &local, volume)?
         };
@@ -49,7 +50,8 @@ impl IncomingVolume {
         }
 
         if task.is_from_checkpoint() {
-            // A checkpoint has all blocks.
+            // A migration's source asks which blocks this copy has, and so starts the resync. A
+            // checkpoint has all blocks, so the resync starts here, and the answer is discarded.
             replica.start_resync(None, &mut io::sink())?;
         }
 
@@ -57,10 +59,8 @@ impl IncomingVolume {
         // The roles swap: the source's copy becomes the replica, so writes here must be tracked
         // from the start.
         let sender = if is_failover_replica {
-            Some(local.reporting_gaps(
-                replica.prepare_sender(&device, &local.mount_point())?,
-                &target.node,
-            ))
+            let sender = replica.prepare_sender(&device, &local.mount_point())?;
+            Some(local.reporting_gaps(sender, &target.node))
         } else {
             None
         };

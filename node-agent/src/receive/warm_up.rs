@@ -59,13 +59,10 @@ fn warm_up(target: &MigrationTarget, task: &TaskAssignment, cache: &PageCache) -
     let freezer = target.machine.freezer(id)?;
 
     // The pages are charged to the agent, so the task's limits don't bound them.
-    let limits = task.template.containers.iter().map(|container| container.resources.limits.memory);
-    let limit_bytes =
-        limits.map(|limit| limit.map_or(u64::MAX, |bytes| bytes.0)).fold(0, u64::saturating_add);
-    let limit_bytes = limit_bytes.min(free_task_memory(&target.machine)?);
+    let limit_bytes = memory_limit_bytes(task).min(free_task_memory(&target.machine)?);
 
     let mut read_bytes = 0;
-    let mut may_read = |bytes| {
+    let mut count_and_continue = |bytes| {
         read_bytes += bytes;
         // Stop once the task has left or exited, because its removal waits for this thread.
         read_bytes <= limit_bytes
@@ -78,9 +75,15 @@ fn warm_up(target: &MigrationTarget, task: &TaskAssignment, cache: &PageCache) -
         if let Some(files) = cache.get(&name)
             && !notices_opens(&freezer.pids()?, &volume.mount_point())
         {
-            read_into_cache(&volume.mount_point(), files, &mut may_read)?;
+            read_into_cache(&volume.mount_point(), files, &mut count_and_continue)?;
         }
     }
     tracing::info!(instance = %id, read_bytes, "warmed up the page cache");
     Ok(())
+}
+
+/// Returns the sum of the containers' memory limits, or `u64::MAX` if one of them has none.
+fn memory_limit_bytes(task: &TaskAssignment) -> u64 {
+    let limits = task.template.containers.iter().map(|container| container.resources.limits.memory);
+    limits.map(|limit| limit.map_or(u64::MAX, |bytes| bytes.0)).fold(0, u64::saturating_add)
 }

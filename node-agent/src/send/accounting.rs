@@ -63,12 +63,13 @@ impl PageAccounting {
     /// the migration's target discard pages that no longer exist.
     pub(super) fn record_scan(&mut self, scan: &[ScannedProcess<'_>]) -> Vec<Invalidation> {
         let mut invalidations = Vec::new();
-        // A process that has exited, or has been replaced under the same number, is forgotten.
-        let is_same_process = |process: &u32| {
+
+        // A `fresh` process has replaced the one that had its number.
+        let still_exists = |process: &u32| {
             scan.iter().any(|scanned| scanned.process == *process && !scanned.fresh)
         };
         let gone: Vec<u32> =
-            self.processes.keys().copied().filter(|process| !is_same_process(process)).collect();
+            self.processes.keys().copied().filter(|process| !still_exists(process)).collect();
         for process in gone {
             self.processes.remove(&process);
             invalidations.push(Invalidation::Forget(process));
@@ -80,10 +81,11 @@ impl PageAccounting {
             entry.carried = scanned.carried.clone();
             entry.present_bytes = scanned.present.bytes();
             entry.pending = entry.pending.union(scanned.written).intersect(scanned.present);
-            // The target drops its copies of the pages that the process no longer has.
-            invalidations.extend(
-                entry.drop(scanned.process, |on_target| on_target.subtract(scanned.present)),
-            );
+
+            let no_longer_present = entry.on_target.subtract(scanned.present);
+            if let Some(invalidation) = entry.drop_on_target(scanned.process, no_longer_present) {
+                invalidations.push(invalidation);
+            }
         }
 
         invalidations
@@ -128,7 +130,8 @@ impl PageAccounting {
         let entry = self.processes.get_mut(&process)?;
         entry.pending = entry.pending.subtract(tried);
         entry.on_target = entry.on_target.union(sent);
-        entry.drop(process, |there| there.intersect(&tried.subtract(sent)))
+        let zeroed = entry.on_target.intersect(&tried.subtract(sent));
+        entry.drop_on_target(process, zeroed)
     }
 
     /// Returns the memory mappings that CRIU must skip because the node agent transfers them, for
@@ -140,12 +143,9 @@ impl PageAccounting {
 }
 
 impl ProcessPages {
-    fn drop(
-        &mut self,
-        process: u32,
-        which: impl FnOnce(&Ranges) -> Ranges,
-    ) -> Option<Invalidation> {
-        let gone = which(&self.on_target);
+    /// Removes the `gone` pages from `on_target`. Returns the instruction that makes the target
+    /// drop them, unless there are none.
+    fn drop_on_target(&mut self, process: u32, gone: Ranges) -> Option<Invalidation> {
         self.on_target = self.on_target.subtract(&gone);
         (!gone.is_empty()).then_some(Invalidation::Drop(process, gone))
     }

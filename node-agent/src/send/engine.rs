@@ -84,7 +84,7 @@ impl Engine {
     /// Gives up a pre-restore. CRIU's pre-copy starts from nothing.
     pub(super) fn fall_back(&mut self, cause: &anyhow::Error) -> Result<()> {
         if let Engine::PreRestore(engine) = self {
-            let criu = engine.fallback.take(cause)?;
+            let criu = engine.fallback.switch_to_criu(cause)?;
             engine.sender.abandon()?;
             *self = criu;
         }
@@ -156,7 +156,9 @@ impl Engine {
 }
 
 impl Fallback {
-    pub(super) fn take(&mut self, cause: &anyhow::Error) -> Result<Engine> {
+    /// Returns CRIU's engine, or an error if CRIU is forbidden or blocked. `cause` is why
+    /// pre-restore can't migrate the task.
+    pub(super) fn switch_to_criu(&mut self, cause: &anyhow::Error) -> Result<Engine> {
         match self {
             Fallback::Criu(engine) => Ok(Engine::Criu(CriuEngine {
                 reason: format!("{cause:#}"),

@@ -26,19 +26,21 @@ pub(super) fn external_flows(
         let task = task?;
         let network = machine.network()?;
 
-        // A client of a published port has a conntrack entry before the task has a socket for it,
-        // so the sockets prove nothing then.
-        let is_published = task.template.ports().any(|port| port.publish.is_some());
         let is_internal = |peer: &IpAddr| {
             peer.is_loopback()
                 || matches!(peer, IpAddr::V4(peer) if network.spec().overlay.contains(peer))
         };
-        // `peer_addresses` is `None` if the task has a UDP socket, which may talk to anybody.
+        // The task's sockets can rule out external connections, with two exceptions. A client of a
+        // published port has a conntrack entry before the task has a socket for it. And a UDP
+        // socket may talk to anybody, in which case `peer_addresses` returns `None`.
+        let is_published = task.template.ports().any(|port| port.publish.is_some());
         if !is_published
-            && matches!(peer_addresses(init), Ok(Some(peers)) if peers.iter().all(is_internal))
+            && let Ok(Some(peers)) = peer_addresses(init)
+            && peers.iter().all(is_internal)
         {
             return Ok(Vec::new());
         }
+
         Ok(network.flows(task.ip, task.floating_ip.map(|ip| ip.address))?)
     })
 }

@@ -57,32 +57,30 @@ pub(super) async fn freeze_and_dump(
     let joined = tokio::select! {
         biased;
         joined = worker => joined,
-        // This arm only reports on the freeze and never completes.
-        never = report_slow_freeze(stage, &attempt, &source, &id, is_reported) => match never {},
+        // This arm never completes. It is dropped when the worker ends.
+        never = supervise_attempt(stage, &attempt, &source, &id, is_reported) => match never {},
     };
 
-    let failure = match joined {
-        Ok(Ok((dumped, frozen))) => {
+    // After a panic the task may be frozen, so it must be treated as such.
+    let result = joined
+        .unwrap_or_else(|_| Err(TaskState::Frozen(None).because(anyhow!("dump thread panicked"))));
+    match result {
+        Ok((dumped, frozen)) => {
             source.frozen.put(&id, frozen);
-            return Ok(dumped);
+            Ok(dumped)
         }
-        Ok(Err(failure)) => failure,
-        // After a panic the task may be frozen, so it must be treated as such.
-        Err(_) => TaskState::Frozen(None).because(anyhow!("dump thread panicked")),
-    };
-
-    // The next step may need the images' space.
-    remove_dump(&source.machine, &id).await;
-    Err(failure)
+        Err(failure) => {
+            // The next step may need the images' space.
+            remove_dump(&source.machine, &id).await;
+            Err(failure)
+        }
+    }
 }
 
-/// Notifies the node's event loop if a container has been frozen for long and its dump is still
-/// running. After the dump is canceled, makes CRIU give up, and logs periodic warnings while it is
-/// stuck. Never returns: the caller drops this future when the dump ends.
-///
-/// CRIU is never killed, because it holds the task's processes. Instead its directory is removed,
-/// so that it fails to create its next image, and then releases them.
-async fn report_slow_freeze(
+/// Runs beside an attempt to freeze and dump a task. Reports the freeze to the node's event loop if
+/// it lasts long, and stops the dump if the attempt is canceled. Never returns: the caller drops
+/// this future when the attempt ends.
+async fn supervise_attempt(
     mut stage: watch::Receiver<Stage>,
     attempt: &FreezeAttempt,
     source: &MigrationSource,
@@ -91,12 +89,22 @@ async fn report_slow_freeze(
 ) -> Infallible {
     // The wait fails if the attempt ends before the task is stopped.
     if stage.wait_for(|stage| *stage != Stage::Running).await.is_ok() {
-        attempt.cancel.run_until_cancelled(until_report(stage, attempt.max_downtime)).await;
+        // A cancellation ends the wait early, and the freeze is still reported.
+        let report_is_due = wait_until_report_is_due(stage, attempt.max_downtime);
+        attempt.cancel.run_until_cancelled(report_is_due).await;
         *is_reported = true;
         source.node.send_event(id, InstanceEvent::Froze).await;
     }
 
     attempt.cancel.cancelled().await;
+    make_criu_give_up(source, id).await
+}
+
+/// Stops a canceled dump, and then logs periodic warnings until the caller drops this future.
+///
+/// CRIU is never killed, because it holds the task's processes. Instead its directory is removed,
+/// so that it fails to create its next image, and then releases them.
+async fn make_criu_give_up(source: &MigrationSource, id: &InstanceId) -> Infallible {
     let started = Instant::now();
     // The removal fails while CRIU keeps adding images.
     while dump_dir(&source.machine, id).exists() && started.elapsed() < STUCK_DUMP_WARNING_INTERVAL
@@ -114,7 +122,10 @@ async fn report_slow_freeze(
 
 /// A report can't be taken back, so it waits for the checks, after which the task may run on. They
 /// get a tenth of a limit.
-async fn until_report(mut stage: watch::Receiver<Stage>, max_downtime: Option<Duration>) {
+async fn wait_until_report_is_due(
+    mut stage: watch::Receiver<Stage>,
+    max_downtime: Option<Duration>,
+) {
     let delay = sleep(max_downtime.map_or(FREEZE_REPORT_DELAY, |_| LIMITED_FREEZE_REPORT_DELAY));
     let checked = async {
         if stage.wait_for(|stage| *stage == Stage::Checked).await.is_err() {

@@ -48,6 +48,18 @@ pub(super) struct FreezeCost {
     pub(super) counts: ObjectCounts,
 }
 
+impl FrozenContainer {
+    /// Leaves only the dump, which keeps the processes frozen.
+    fn take_all_but_dump(&mut self) -> FrozenContainer {
+        FrozenContainer {
+            packets: self.packets.take(),
+            cost: self.cost.take(),
+            volumes: std::mem::take(&mut self.volumes),
+            dump: None,
+        }
+    }
+}
+
 impl InstanceMap<FrozenContainer> {
     /// Adds to the time that a freeze has spent waiting for memory and files to be sent.
     pub(super) fn record_wait(&self, id: &InstanceId, waited: Duration) {
@@ -101,9 +113,10 @@ impl HeldTask {
 /// Kills a frozen container whose task now runs on the target, and forwards its buffered packets.
 /// Does nothing if the instance is not frozen for a migration.
 pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()> {
-    // This goes first, because a restarted agent has a handover to clean up but nothing in
-    // `frozen`.
+    // A target on the same kernel may have taken over the container's mounts. This goes first,
+    // because a restarted agent has such a handover to clean up, but nothing in `source.frozen`.
     abandon_handover(source, id).await;
+
     let Some(FrozenContainer { packets, dump, cost, volumes }) = source.frozen.take(id) else {
         return Ok(());
     };
@@ -129,11 +142,8 @@ pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()
 /// buffered packets. After a post-copy the container may stay for a long time, as it has the only
 /// copy of some memory, so it is also disconnected from the network.
 pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
-    // The dump stays, so that the processes remain held.
-    let take = |frozen: &mut FrozenContainer| {
-        (frozen.packets.take(), frozen.cost.take(), std::mem::take(&mut frozen.volumes))
-    };
-    let (packets, cost, volumes) = source.frozen.edit(id, take).unwrap_or_default();
+    let FrozenContainer { packets, cost, volumes, .. } =
+        source.frozen.edit(id, FrozenContainer::take_all_but_dump).unwrap_or_default();
     if let Some(packets) = packets {
         forward_packets(source, packets);
     }
@@ -144,21 +154,21 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     }
 
     // A copy on the same mounts can't resume until the original has released its file locks.
-    if abandon_handover(source, id).await
-        && let Err(error) = release_locks(source, id).await
-    {
+    let was_handed_over = abandon_handover(source, id).await;
+    if was_handed_over && let Err(error) = release_locks(source, id).await {
         tracing::error!("failed to release the container's file locks: {error:#}");
     }
 
-    if outgoing(source, id).is_none_or(|migration| !migration.params.is_postcopy()) {
-        return;
-    }
-
-    let cut_off =
-        async { anyhow::Ok(source.machine.network()?.delete_veth(&id.to_string()).await?) };
-    if let Err(error) = cut_off.await {
+    let is_postcopy =
+        outgoing_migration(source, id).is_some_and(|migration| migration.params.is_postcopy());
+    if is_postcopy && let Err(error) = disconnect(source, id).await {
         tracing::warn!("failed to delete the container's veth: {error:#}");
     }
+}
+
+async fn disconnect(source: &MigrationSource, id: &InstanceId) -> Result<()> {
+    source.machine.network()?.delete_veth(&id.to_string()).await?;
+    Ok(())
 }
 
 /// Cleans up after a container whose mounts were handed over, and returns whether they may have
@@ -198,7 +208,7 @@ pub(super) async fn thaw_volumes(volumes: Vec<dray_volume::VolumeFreezeGuard>) {
 /// Records how long a migration kept a task frozen, to estimate future freeze times. Freezes in
 /// which CRIU dumped all memory are not representative and are skipped.
 fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCost) {
-    if outgoing(source, id)
+    if outgoing_migration(source, id)
         .is_some_and(|migration| migration.params.dirty_tracking != DirtyTracking::None)
     {
         let took = cost.since.elapsed().saturating_sub(cost.waited);
@@ -207,7 +217,7 @@ fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCos
 }
 
 /// Finds the migration that moves an instance's task off this node.
-fn outgoing(source: &MigrationSource, id: &InstanceId) -> Option<MigrationAssignment> {
+fn outgoing_migration(source: &MigrationSource, id: &InstanceId) -> Option<MigrationAssignment> {
     let assignment = source.node.assignment();
     assignment
         .migrations

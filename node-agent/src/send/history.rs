@@ -28,9 +28,16 @@ pub(crate) struct MigrationHistory(Arc<Mutex<State>>);
 struct State {
     /// Last measured bandwidth to each node, in bytes per second.
     bandwidth: BTreeMap<NodeName, u64>,
-    /// Each task's measured freeze time divided by the one predicted for CRIU. Ordered from least
-    /// to most recently frozen.
-    factors: VecDeque<(TaskId, MigrationEngine, f64)>,
+    /// Ordered from least to most recently frozen.
+    factors: VecDeque<FreezeFactor>,
+}
+
+/// A task's measured freeze time with one engine, divided by the one predicted for CRIU.
+#[derive(Debug)]
+struct FreezeFactor {
+    task: TaskId,
+    engine: MigrationEngine,
+    value: f64,
 }
 
 /// The expected costs of a migration, based on earlier migrations.
@@ -45,9 +52,9 @@ pub(crate) struct PastCosts {
 impl State {
     /// Returns a task's own factor, or else the median of all tasks.
     fn factor(&self, task: &TaskId, engine: MigrationEngine) -> f64 {
-        let known = || self.factors.iter().filter(|(_, used, _)| *used == engine);
-        if let Some((.., own)) = known().find(|(other, ..)| other == task) {
-            return *own;
+        let known = || self.factors.iter().filter(|factor| factor.engine == engine);
+        if let Some(own) = known().find(|factor| factor.task == *task) {
+            return own.value;
         }
 
         let initial = if engine == MigrationEngine::PreRestore {
@@ -55,7 +62,7 @@ impl State {
         } else {
             INITIAL_FACTOR
         };
-        let mut all: Vec<f64> = known().map(|(.., factor)| *factor).collect();
+        let mut all: Vec<f64> = known().map(|factor| factor.value).collect();
         all.sort_by(f64::total_cmp);
         all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(initial)
     }
@@ -107,25 +114,21 @@ impl MigrationHistory {
         counts: &ObjectCounts,
         took: Duration,
     ) {
-        // A factor is the measured freeze time divided by the predicted one.
-        let (factors, measured) =
-            (&mut self.0.lock().factors, took.div_duration_f64(counts.freeze_time()));
+        let measured = took.div_duration_f64(counts.freeze_time());
+        let factors = &mut self.0.lock().factors;
+
         // The entry is removed and appended again, which keeps the most recent ones at the back.
-        let previous = factors
-            .iter()
-            .position(|(other_task, other_engine, _)| other_task == task && *other_engine == engine)
-            .and_then(|at| factors.remove(at));
+        let index = factors.iter().position(|old| old.task == *task && old.engine == engine);
+        let value = match index.and_then(|index| factors.remove(index)) {
+            // A moving average, so that one outlier has only a quarter of the weight.
+            Some(previous) => (previous.value * 3.0 + measured) / 4.0,
+            None => measured,
+        };
 
         if factors.len() == TASKS_MAX {
             factors.pop_front();
         }
-
-        // A moving average, so that one outlier has only a quarter of the weight.
-        factors.push_back((
-            task.clone(),
-            engine,
-            previous.map_or(measured, |(.., previous)| (previous * 3.0 + measured) / 4.0),
-        ));
+        factors.push_back(FreezeFactor { task: task.clone(), engine, value });
     }
 }
 

@@ -49,9 +49,10 @@ impl TaskFiles {
         let mut files = TaskFiles::default();
         files.identity.kernel = kernel_id()?;
 
-        for (name, local) in
-            volumes(machine, id)?.into_iter().filter(|(_, local)| local.is_mounted())
-        {
+        for (name, local) in volumes(machine, id)? {
+            if !local.is_mounted() {
+                continue;
+            }
             let device = stat(local.mount_point())?.st_dev;
             files.identity.volumes.insert(name, minor(device));
             files.stable_devices.push(device);
@@ -63,19 +64,25 @@ impl TaskFiles {
             pids.extend(machine.freezer(*member)?.pids()?);
         }
 
+        files.record_dependent_files(&pids)?;
+        Ok(files)
+    }
+
+    /// Records files that the processes have open, and that may depend on what a copy changes.
+    fn record_dependent_files(&mut self, pids: &[i32]) -> Result<()> {
         // Lucene's lock depends on its file's birth time. That changes only in trees, which are
         // copied file by file, so volumes aren't searched.
-        let mut devices: Vec<_> = files.trees.iter().map(|tree| tree.device).collect();
+        let mut devices: Vec<_> = self.trees.iter().map(|tree| tree.device).collect();
         let lock =
-            find_lucene_lock(&pids, &devices).context("failed to inspect the task's open files")?;
-        files.identity.lucene_lock = lock.map(|path| format!("{path:?}"));
+            find_lucene_lock(pids, &devices).context("failed to inspect the task's open files")?;
+        self.identity.lucene_lock = lock.map(|path| format!("{path:?}"));
 
         // A locked file or a database may depend on its device and inode numbers, in a volume too.
-        devices.extend(&files.stable_devices);
-        let sensitive = find_sensitive_file(&pids, &devices)
+        devices.extend(&self.stable_devices);
+        let sensitive = find_sensitive_file(pids, &devices)
             .context("failed to inspect the task's open files")?;
-        files.identity.sensitive_file = sensitive.map(|path| format!("{path:?}"));
-        Ok(files)
+        self.identity.sensitive_file = sensitive.map(|path| format!("{path:?}"));
+        Ok(())
     }
 
     /// Fails if the task depends on numbers that no target can keep.
@@ -120,8 +127,13 @@ impl TaskFiles {
 
         for filesystem in bundle.filesystems() {
             let device = stat(&filesystem.mount)?.st_dev;
-            // A root always keeps its inode numbers, and a tmpfs unless they are too high.
-            let keeps_inodes = filesystem.is_root() || self.add_tmpfs(&filesystem)?;
+            let keeps_inodes = if filesystem.is_root() {
+                true
+            } else {
+                let usage = measure_tmpfs(&filesystem)?;
+                self.tmpfs_bytes = self.tmpfs_bytes.saturating_add(usage.bytes);
+                usage.can_keep_inodes
+            };
             if keeps_inodes {
                 self.stable_devices.push(device);
             }
@@ -133,15 +145,20 @@ impl TaskFiles {
         self.identity.containers.insert(member.number, identity);
         Ok(())
     }
+}
 
-    /// Measures a tmpfs, and returns whether a target can count up to its inode numbers.
-    fn add_tmpfs(&mut self, tmpfs: &Filesystem) -> Result<bool> {
-        let pending = TreeSender::open(&tmpfs.files)?.keeping_inodes().pending();
-        let pending =
-            pending.with_context(|| format!("failed to scan {}", tmpfs.destination.display()))?;
-        self.tmpfs_bytes = self.tmpfs_bytes.saturating_add(pending.send_bytes);
+struct TmpfsUsage {
+    bytes: u64,
+    /// Whether a target can count up to the inode numbers of the tmpfs.
+    can_keep_inodes: bool,
+}
 
-        // The task goes on creating files during the migration.
-        Ok(pending.new_inodes <= TMPFS_INODE_MAX / 2)
-    }
+fn measure_tmpfs(tmpfs: &Filesystem) -> Result<TmpfsUsage> {
+    let pending = TreeSender::open(&tmpfs.files)?.keeping_inodes().pending();
+    let pending =
+        pending.with_context(|| format!("failed to scan {}", tmpfs.destination.display()))?;
+
+    // The task goes on creating files during the migration.
+    let can_keep_inodes = pending.new_inodes <= TMPFS_INODE_MAX / 2;
+    Ok(TmpfsUsage { bytes: pending.send_bytes, can_keep_inodes })
 }

@@ -25,6 +25,8 @@ pub(super) const PART_BYTES_MIN: u64 = 256 << 10;
 /// Maximum number of page runs (contiguous address ranges) per message. That many take less than 1
 /// MiB of the 8 MiB message size limit.
 const RUNS_MAX: usize = 64 << 10;
+/// Stands in for the host PID of a memfd, which is accounted for like a process.
+const NO_PID: i32 = 0;
 
 /// One dirty page scan for each container of a task, ordered by container index.
 pub(super) type Scans = Vec<MemoryScan>;
@@ -36,12 +38,21 @@ pub(super) struct MemorySender {
     trackers: BTreeMap<u32, DirtyPageTracker>,
     accounting: PageAccounting,
     outbox: Outbox,
-    compared_in: Duration,
+    compare_time: Duration,
     /// Whether the target may not know all memfds yet. Their pages must not overtake their
     /// announcement.
     pub(super) has_new_memfds: bool,
     /// Fault injection: skip one dirty page when sending the frozen task's remaining memory.
     pub(super) loses_page: bool,
+}
+
+/// What to do about a page that can't be read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnUnreadable {
+    /// The task still runs, so the page is either gone or found again by the next scan.
+    Skip,
+    /// The task is frozen, and no later scan would find the page.
+    Fail,
 }
 
 impl MemorySender {
@@ -50,7 +61,7 @@ impl MemorySender {
             trackers,
             accounting: PageAccounting::default(),
             outbox,
-            compared_in: Duration::ZERO,
+            compare_time: Duration::ZERO,
             has_new_memfds: false,
             loses_page: false,
         }
@@ -67,7 +78,8 @@ impl MemorySender {
     /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be
     /// sent.
     fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
-        self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
+        self.compare_time = scans.iter().map(|scan| scan.compare_time).sum();
+
         let mut scanned = Vec::new();
         let mut new_memfds = Vec::new();
         let no_mappings = Ranges::new();
@@ -86,7 +98,7 @@ impl MemorySender {
                 let process = process_number(*container, *number);
                 scanned.push(ScannedProcess {
                     process,
-                    pid: 0,
+                    pid: NO_PID,
                     fresh: *fresh,
                     present,
                     written,
@@ -102,8 +114,8 @@ impl MemorySender {
             self.send_invalidation(invalidation)?;
         }
 
-        // Announce new memfds only now, or a `Forget` for an earlier user of the number would undo
-        // that.
+        // A new memfd may reuse the number of an old one, which an invalidation above tells the
+        // target to forget. So the announcements must follow the invalidations.
         self.has_new_memfds |= !new_memfds.is_empty();
         for memfd in new_memfds {
             self.send_control(Message::Memfd(memfd))?;
@@ -130,7 +142,7 @@ impl MemorySender {
                 if let Some(scaler) = &mut scaler {
                     scaler.sample();
                 }
-                self.send_part(process, pid, &part, false)?;
+                self.send_part(process, pid, &part, OnUnreadable::Skip)?;
             }
         }
         Ok(())
@@ -147,7 +159,7 @@ impl MemorySender {
             }
 
             for part in split_by_size(&pending, PART_BYTES_MAX) {
-                self.send_part(process, pid, &part, true)?;
+                self.send_part(process, pid, &part, OnUnreadable::Fail)?;
             }
         }
 
@@ -155,9 +167,15 @@ impl MemorySender {
     }
 
     /// Reads `part` of the memory of a process or memfd, and queues its non-zero pages for sending.
-    /// If the task is `frozen`, an unreadable page is an error, because no later scan would find
-    /// it.
-    fn send_part(&mut self, process: u32, pid: i32, part: &Ranges, frozen: bool) -> Result<()> {
+    /// `process` is its number in the migration's messages, and `pid` its host PID.
+    fn send_part(
+        &mut self,
+        process: u32,
+        pid: i32,
+        part: &Ranges,
+        on_unreadable: OnUnreadable,
+    ) -> Result<()> {
+        let may_skip = on_unreadable == OnUnreadable::Skip;
         let mut batcher = PageBatcher::new(&self.outbox, process);
         let tracker = tracker_of(&mut self.trackers, process)?;
         let read = match memfd_number(process) {
@@ -171,7 +189,7 @@ impl MemorySender {
         let read = match read {
             Ok(read) => read,
             // The process has exited or closed the memfd, which the next scan will find.
-            Err(PageReadError::Process { .. } | PageReadError::Memfd(_)) if !frozen => {
+            Err(PageReadError::Process { .. } | PageReadError::Memfd(_)) if may_skip => {
                 return Ok(());
             }
             Err(PageReadError::Sink(error)) => return Err(error),
@@ -187,7 +205,7 @@ impl MemorySender {
         tracker.record_zero(pid, &read.zero);
         let unread_bytes = read.unread.bytes();
         ensure!(
-            !frozen || unread_bytes == 0,
+            may_skip || unread_bytes == 0,
             "failed to read {unread_bytes} bytes of memory of process {process}"
         );
 
@@ -203,7 +221,7 @@ impl MemorySender {
     /// Estimates how much the task's shared memory adds to the freeze time. This doesn't depend on
     /// how much is dirty: the source node compares all of it to find changes.
     pub(super) fn shared_memory_cost(&self) -> Duration {
-        self.compared_in
+        self.compare_time
     }
 
     /// Returns what CRIU need not dump, given the frozen task's scans.
@@ -263,7 +281,7 @@ impl MemorySender {
             let files = tracker_of(&mut self.trackers, process)?.files(pid);
             let part =
                 if memfd_number(process).is_some() { pending } else { pending.intersect(&files) };
-            self.send_part(process, pid, &part, true)?;
+            self.send_part(process, pid, &part, OnUnreadable::Fail)?;
         }
 
         for (process, pages) in self.accounting.defer_pending() {

@@ -95,6 +95,11 @@ pub(super) fn failed_while_running(cause: anyhow::Error) -> TransferFailure {
     TransferFailure::new(cause, false)
 }
 
+/// Converts an error into a `TransferFailure` that says the container was left frozen.
+pub(super) fn failed_while_frozen(cause: anyhow::Error) -> TransferFailure {
+    TransferFailure::new(cause, true)
+}
+
 /// Sends a container to a migration's target. On success, the container is left frozen.
 #[tracing::instrument(skip_all, fields(migration = %migration.migration, to = %migration.peer))]
 pub(crate) async fn send(
@@ -133,7 +138,7 @@ async fn try_send(
     let candidate = preflight(source, id, migration.params, Some(migration))
         .await
         .map_err(failed_while_running)?;
-    let stream = MigrationStream::open(source, migration, (id, &candidate), cancel).await;
+    let stream = MigrationStream::open(source, migration, id, &candidate, cancel).await;
     let stream = stream.map_err(failed_while_running)?;
 
     let request = TransferRequest {
@@ -143,18 +148,21 @@ async fn try_send(
         to: migration.peer.clone(),
         migration: Some(migration.clone()),
     };
-    let sending = OutgoingTransfer { source, id, request, cancel, candidate, stream };
-    let mut sent = sending.run().await;
+    let transfer = OutgoingTransfer { source, id, request, cancel, candidate, stream };
+    let mut result = transfer.run().await;
 
-    // Tell the target why the transfer failed. If it failed first, its reason is the real cause.
-    if let Err(TransferFailure { cause, .. }) = &mut sent
+    if let Err(failure) = &mut result
         && !cancel.is_cancelled()
-        && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
     {
-        *cause = anyhow!("{}: {reason}", migration.peer);
+        // Tell the target why the transfer failed. If it failed first, it answers with its own
+        // reason, which is the real cause.
+        let target_reason = transfer.stream.fail(format!("{:#}", failure.cause)).await;
+        if let Some(reason) = target_reason {
+            failure.cause = anyhow!("{}: {reason}", migration.peer);
+        }
     }
 
-    sent
+    result
 }
 
 /// Whether a transfer waits for transient blockers, and ends `exec` commands. Checkpoints and the
@@ -172,8 +180,9 @@ pub(super) async fn preflight(
 ) -> Result<DumpCandidate> {
     let check = Preflight {
         params,
-        waits: waits_for_blockers(migration),
-        history: migration.map(|_| source.history.clone()),
+        waits_for_blockers: waits_for_blockers(migration),
+        is_checkpoint: migration.is_none(),
+        history: source.history.clone(),
         assignment: source.node.assignment(),
         lowered_limit: if migration.is_some() { source.check_lowered_limits(id)? } else { None },
     };
@@ -183,41 +192,46 @@ pub(super) async fn preflight(
 /// What [`preflight`] takes to its blocking thread.
 struct Preflight {
     params: MigrationParams,
-    /// Whether the transfer waits for transient blockers.
-    waits: bool,
-    /// `None` for a checkpoint.
-    history: Option<MigrationHistory>,
+    waits_for_blockers: bool,
+    is_checkpoint: bool,
+    history: MigrationHistory,
     assignment: Arc<Assignment>,
     lowered_limit: Option<Blocker>,
 }
 
 impl Preflight {
+    /// Inspects the task, and fails if anything blocks its transfer. Otherwise lifts its CPU
+    /// throttle and its I/O limits for the pre-copy.
     fn run(self, machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
-        let Self { params, waits, history, assignment, lowered_limit } = self;
+        let params = self.params;
         let mut candidate = DumpCandidate::inspect(machine, id)?;
         candidate.configure(params);
-        if history.is_none() {
-            // A checkpoint leaves these to CRIU.
+        if self.is_checkpoint {
+            // A checkpoint leaves large deleted files and huge pages to CRIU, so they add to what
+            // its images hold as *ghost files*.
             candidate.report.ghost_bytes +=
                 candidate.report.deleted_bytes + candidate.report.huge_bytes;
         } else {
-            candidate = candidate.for_migration(machine, &assignment)?;
+            candidate = candidate.for_migration(machine, &self.assignment)?;
         }
 
         // Clear leftovers of an earlier dump before the free space is measured.
         candidate.clear_dumps()?;
         let mut blockers = candidate.blockers(machine, params)?;
-        blockers.extend(lowered_limit);
-        blockers.retain(|blocker| !waits || blocker.timeout().is_none());
-
-        if let Some(history) = history {
+        blockers.extend(self.lowered_limit);
+        if self.waits_for_blockers {
+            // A blocker with a timeout is transient, and pre-copy waits for it to go away.
+            blockers.retain(|blocker| blocker.timeout().is_none());
+        }
+        if !self.is_checkpoint {
             let limit_ms = params.predicted_freeze_limit_ms();
-            blockers.extend(history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
+            let too_slow = self.history.check_freeze(&id.task, &candidate.report.counts, limit_ms);
+            blockers.extend(too_slow);
         }
         blockers.retain(|blocker| blocks(blocker, params.engine));
         ensure_no_blockers(&blockers)?;
-        lift_throttle(machine, id)?;
 
+        lift_throttle(machine, id)?;
         // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
         // canceled.
         lift_io_limits(machine, id);
@@ -257,30 +271,32 @@ impl OutgoingTransfer<'_> {
         let throttle =
             Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
         let mut remaining = self.open_senders().map_err(failed_while_running)?;
-        // Until the freeze, no new `exec` command may outlive the grace period either.
+        // This outlives each pre-copy, because it also limits how long new `exec` commands may run,
+        // and must do so until the freeze.
         let mut blockers = self.transient_blockers();
         let began = Instant::now();
-        let mut spent = Duration::ZERO;
+        let mut timeout_spent = Duration::ZERO;
 
-        let (dumped, _permit) = loop {
-            let precopy = self.prepare_precopy(remaining, blockers, &throttle, spent);
+        // The permit makes other freezes wait until the final state has been sent.
+        let (dumped, _freeze_permit) = loop {
+            let precopy = self.new_precopy(remaining, blockers, &throttle, timeout_spent);
             (remaining, blockers) =
-                self.precopy(precopy, precopy_stats).await.map_err(failed_while_running)?;
+                self.run_precopy(precopy, precopy_stats).await.map_err(failed_while_running)?;
 
             let permit = self.wait_for_other_freezes().await;
-            match self.freeze(remaining, &throttle).await? {
+            match self.freeze_with_retries(remaining, &throttle).await? {
                 FreezeOutcome::Dumped(dumped) => break (*dumped, permit),
-                FreezeOutcome::Postponed(kept) => remaining = *kept,
+                FreezeOutcome::Postponed(unsent) => remaining = *unsent,
             }
 
             // The task runs again. Pre-copy continues under its bandwidth limit, and without the
             // I/O limits that the thaw has restored.
             self.stream.outbox.restore_limit();
             lift_io_limits(&self.source.machine, self.id);
-            spent = began.elapsed();
+            timeout_spent = began.elapsed();
         };
 
-        self.send_final_state(dumped).await.map_err(|cause| TransferFailure::new(cause, true))
+        self.send_final_state(dumped).await.map_err(failed_while_frozen)
     }
 
     /// Freezes that share CPUs all take longer. A group's must overlap nevertheless.
@@ -310,44 +326,49 @@ impl OutgoingTransfer<'_> {
         let criu = CriuEngine { memory, ..CriuEngine::default() };
 
         let is_plain_migration = self.request.migration.is_some() && is_plain_precopy(params);
-
-        match EngineChoice::new(
-            &self.source.machine,
-            &self.candidate,
-            params.engine,
-            is_plain_migration,
-        ) {
+        let machine = &self.source.machine;
+        match EngineChoice::new(machine, &self.candidate, params.engine, is_plain_migration) {
             EngineChoice::Criu => Ok(Engine::Criu(criu)),
-            EngineChoice::Unsupported(cause) => self.fallback(criu).take(&cause),
-            EngineChoice::PreRestore(mut pre_restore_source) => {
-                let mut fallback = self.fallback(criu);
-                let has_aborted_before = self.source.aborted_pre_restores.take(self.id).is_some();
-                // Some failures of a pre-restore come too late to fall back, so after one, CRIU is
-                // preferred if it can migrate the task.
-                if has_aborted_before && matches!(fallback, Fallback::Criu(_)) {
-                    return fallback
-                        .take(&dray_prerestore::Error::from(Unsupported::Aborted).into());
-                }
-
-                // Lets tests on one kernel replace the vDSO.
-                if self.source.machine.failpoint_blocking("source-comparing-vdso").is_ok() {
-                    pre_restore_source.set_target_vdso(&self.stream.target_vdso);
-                }
-
-                let migration =
-                    self.request.migration.as_ref().context("a checkpoint has no target")?;
-                let outbox = self.stream.outbox.clone();
-                match PageStreamWriter::open(&self.source.machine.credentials, migration, &outbox) {
-                    Ok(pages) => Ok(Engine::pre_restore(
-                        PreRestoreSender::new(*pre_restore_source, outbox, pages),
-                        fallback,
-                    )),
-                    Err(cause) => fallback.take(&cause),
-                }
+            EngineChoice::Unsupported(cause) => self.fallback(criu).switch_to_criu(&cause),
+            EngineChoice::PreRestore(source) => {
+                self.start_pre_restore(*source, self.fallback(criu))
             }
         }
     }
 
+    /// Connects a pre-restore to the target. Uses the `fallback` instead if that fails, or if the
+    /// task's last pre-restore was aborted.
+    fn start_pre_restore(
+        &self,
+        mut pre_restore: dray_prerestore::Source,
+        mut fallback: Fallback,
+    ) -> Result<Engine> {
+        // Some failures of a pre-restore come too late to fall back, so after one, CRIU is
+        // preferred if it can migrate the task.
+        let has_aborted_before = self.source.aborted_pre_restores.take(self.id).is_some();
+        if has_aborted_before && matches!(fallback, Fallback::Criu(_)) {
+            let cause = dray_prerestore::Error::from(Unsupported::Aborted);
+            return fallback.switch_to_criu(&cause.into());
+        }
+
+        // Knowing the target's vDSO saves replacing it if it is the same. Tests on one kernel skip
+        // this with the failpoint, so that it is replaced anyway.
+        if self.source.machine.failpoint_blocking("source-comparing-vdso").is_ok() {
+            pre_restore.set_target_vdso(&self.stream.target_vdso);
+        }
+
+        let migration = self.request.migration.as_ref().context("a checkpoint has no target")?;
+        let outbox = self.stream.outbox.clone();
+        match PageStreamWriter::open(&self.source.machine.credentials, migration, &outbox) {
+            Ok(pages) => {
+                let sender = PreRestoreSender::new(pre_restore, outbox, pages);
+                Ok(Engine::pre_restore(sender, fallback))
+            }
+            Err(cause) => fallback.switch_to_criu(&cause),
+        }
+    }
+
+    /// Decides whether `criu` may take over if pre-restore can't migrate the task.
     fn fallback(&self, criu: CriuEngine) -> Fallback {
         let params = self.request.params;
         if params.engine == MigrationEngine::PreRestore {
@@ -376,7 +397,7 @@ impl OutgoingTransfer<'_> {
 
     /// Assembles the state of the pre-copy loop. `spent` is the part of the timeout that passed
     /// before a freeze was postponed.
-    fn prepare_precopy(
+    fn new_precopy(
         &self,
         remaining: RemainingState,
         blockers: TransientBlockers,
@@ -427,7 +448,7 @@ impl OutgoingTransfer<'_> {
 
     /// Copies memory and files while the task runs. Can be canceled at any time, and fills in
     /// `stats` even then.
-    async fn precopy(
+    async fn run_precopy(
         &self,
         mut precopy: Precopy,
         stats: &mut MigrationStats,
@@ -436,6 +457,7 @@ impl OutgoingTransfer<'_> {
         precopy.rounds = std::mem::take(&mut stats.rounds);
         precopy.throttle_percent = stats.throttle_percent;
 
+        // The state moves to a blocking thread, and comes back whatever the result.
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
         let fixed_freeze_cost = precopy.fixed_freeze_cost();
         let Precopy { mut engine, trees, rounds, throttle_percent, converge, blockers, .. } =
@@ -484,100 +506,120 @@ impl OutgoingTransfer<'_> {
     }
 
     /// Freezes the container and dumps it. If the checks find something transient, such as a TCP
-    /// handshake in progress, the container is briefly resumed and frozen again.
+    /// handshake in progress, the container is briefly thawed and frozen again. If quick retries
+    /// can't help, the freeze is postponed, and the caller goes back to pre-copy.
     ///
-    /// Cancellation doesn't interrupt this call, because CRIU must release the task itself.
-    async fn freeze(
+    /// Cancellation doesn't interrupt an attempt, because CRIU must let go of the task itself.
+    async fn freeze_with_retries(
         &self,
         mut remaining: RemainingState,
         throttle: &Throttle,
     ) -> Result<FreezeOutcome, TransferFailure> {
-        let source = self.source;
-        let ip = self.request.ip;
-        let mut tries = 0;
+        let mut retries = 0;
         let mut pre_restore_failures = 0;
-        let mut is_reported = false;
+        let mut is_reported_to_leader = false;
 
         loop {
-            let freeze = Freeze {
-                source: source.clone(),
-                candidate: self.candidate.clone(),
-                throttle: throttle.clone(),
-                stream: self.stream.clone(),
-                attempt: self.freeze_attempt(tries, &remaining.engine),
-            };
-            let dumped = freeze_and_dump(freeze, remaining, &mut is_reported).await;
-            let FreezeFailure { cause, task } = match dumped {
+            let freeze = self.new_freeze(retries, &remaining.engine, throttle);
+            let attempt = freeze_and_dump(freeze, remaining, &mut is_reported_to_leader).await;
+            let failure = match attempt {
                 Ok(dumped) => return Ok(FreezeOutcome::Dumped(Box::new(dumped))),
                 Err(failure) => failure,
             };
-
-            // Only a retryable failure goes on, with the state that remains to be sent.
-            let (packets, mut kept) = match *task {
-                TaskState::Retryable(packets, kept) => (packets, kept),
-                TaskState::Running => {
-                    // Make the task's next migration prefer CRIU.
-                    if cause.is::<dray_prerestore::Error>() {
-                        source.aborted_pre_restores.put(self.id, ());
-                    }
-                    return Err(failed_while_running(cause));
-                }
-                TaskState::Frozen(packets) => {
-                    source
-                        .frozen
-                        .put(self.id, FrozenContainer { packets, ..FrozenContainer::default() });
-                    return Err(TransferFailure::new(cause, true));
-                }
-            };
-
-            tracing::info!(tries, "retrying freeze after a transient blocker: {cause:#}");
-            let thawed = thaw::thaw_detached(source, self.id, ip, Some(packets)).await;
-            thawed.map_err(|cause| TransferFailure::new(cause, true))?;
-            self.candidate.clear_dumps().map_err(failed_while_running)?;
+            let (cause, mut unsent) = self.thaw_if_retryable(failure, retries).await?;
 
             // If pre-restore keeps finding something unsupported, go back to pre-copy with CRIU.
-            pre_restore_failures += u32::from(cause.is::<dray_prerestore::Error>());
-            if pre_restore_failures == PRE_RESTORE_ATTEMPTS {
-                self.fall_back_from_freeze(&mut kept.engine, &cause, is_reported)
-                    .map_err(failed_while_running)?;
-                return Ok(FreezeOutcome::Postponed(kept));
+            if cause.is::<dray_prerestore::Error>() {
+                pre_restore_failures += 1;
             }
-            if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
+            if pre_restore_failures == PRE_RESTORE_ATTEMPTS {
+                self.fall_back_to_criu(&mut unsent.engine, &cause, is_reported_to_leader)
+                    .map_err(failed_while_running)?;
+                return Ok(FreezeOutcome::Postponed(unsent));
+            }
+
+            if retries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
                 return Err(failed_while_running(cause));
             }
-            tokio::time::sleep(FREEZE_BACKOFF.delay(tries)).await;
+            tokio::time::sleep(FREEZE_BACKOFF.delay(retries)).await;
 
-            // The task has forked, and CRIU's copy wouldn't fit its memory limit. That outlasts
-            // these quick retries, so go back to pre-copy, if this transfer may wait.
-            if !kept.engine.is_pre_restore() && self.candidate.is_over_memory_limit() {
+            // If the task has forked, the copy that CRIU restores may not fit its memory limit.
+            // That outlasts these quick retries, so go back to pre-copy, if this transfer may wait.
+            if !unsent.engine.is_pre_restore() && self.candidate.is_over_memory_limit() {
                 if !waits_for_blockers(self.request.migration.as_ref()) {
                     return Err(failed_while_running(cause));
                 }
-                return Ok(FreezeOutcome::Postponed(kept));
+                return Ok(FreezeOutcome::Postponed(unsent));
             }
-            remaining = *kept;
-            tries += 1;
+
+            remaining = *unsent;
+            retries += 1;
         }
     }
 
-    /// `tries` is the number of attempts that have failed.
-    fn freeze_attempt(&self, tries: u32, engine: &Engine) -> FreezeAttempt {
-        FreezeAttempt {
+    /// Thaws the task after a failed attempt to freeze it, if the attempt can be repeated. Returns
+    /// the failure's cause, and the state that remains to be sent. Any other failure ends the
+    /// transfer.
+    async fn thaw_if_retryable(
+        &self,
+        failure: FreezeFailure,
+        retries: u32,
+    ) -> Result<(anyhow::Error, Box<RemainingState>), TransferFailure> {
+        let FreezeFailure { cause, task } = failure;
+        match *task {
+            TaskState::Retryable(packets, unsent) => {
+                tracing::info!(
+                    tries = retries,
+                    "retrying freeze after a transient blocker: {cause:#}"
+                );
+                thaw::thaw_detached(self.source, self.id, self.request.ip, Some(packets))
+                    .await
+                    .map_err(failed_while_frozen)?;
+                self.candidate.clear_dumps().map_err(failed_while_running)?;
+                Ok((cause, unsent))
+            }
+            TaskState::Running => {
+                // Make the task's next migration prefer CRIU.
+                if cause.is::<dray_prerestore::Error>() {
+                    self.source.aborted_pre_restores.put(self.id, ());
+                }
+                Err(failed_while_running(cause))
+            }
+            TaskState::Frozen(packets) => {
+                // The migration's abort thaws the task, and delivers these packets.
+                let frozen = FrozenContainer { packets, ..FrozenContainer::default() };
+                self.source.frozen.put(self.id, frozen);
+                Err(failed_while_frozen(cause))
+            }
+        }
+    }
+
+    /// Sets up one attempt to freeze the task. `retries` is 0 for the first.
+    fn new_freeze(&self, retries: u32, engine: &Engine, throttle: &Throttle) -> Freeze {
+        let attempt = FreezeAttempt {
             ip: self.request.ip,
-            settle: if tries == 0 { Duration::ZERO } else { CONNECTION_SETTLE_TIME },
-            wait_for_datagrams: tries < DATAGRAM_WAIT_ATTEMPTS,
+            settle_time: if retries == 0 { Duration::ZERO } else { CONNECTION_SETTLE_TIME },
+            wait_for_datagrams: retries < DATAGRAM_WAIT_ATTEMPTS,
             wait_for_closed_sockets: self.waits_for_closed_sockets(),
             needs_inspection: !engine.is_pre_restore()
                 || !waits_for_blockers(self.request.migration.as_ref()),
             max_downtime: self.request.params.max_downtime_ms.map(Duration::from_millis),
             cancel: self.cancel.clone(),
+        };
+
+        Freeze {
+            source: self.source.clone(),
+            candidate: self.candidate.clone(),
+            throttle: throttle.clone(),
+            stream: self.stream.clone(),
+            attempt,
         }
     }
 
     /// Switches `engine` from pre-restore to CRIU, which has to copy all memory again. Fails if
     /// there is no time for that, because the task's group is frozen or the leader has been told of
     /// the freeze (`is_reported`). The task's next migration then starts with CRIU.
-    fn fall_back_from_freeze(
+    fn fall_back_to_criu(
         &self,
         engine: &mut Engine,
         cause: &anyhow::Error,
@@ -586,6 +628,7 @@ impl OutgoingTransfer<'_> {
         self.source.aborted_pre_restores.put(self.id, ());
         block_in_place(|| engine.fall_back(cause))?;
 
+        // Only the members of a migration group wait for a signal to freeze.
         let is_in_group = self
             .request
             .migration

@@ -58,24 +58,24 @@ pub(crate) async fn serve_pages(
 
     let malformed = |_| Status::invalid_argument("invalid migration ID");
     let migration = start.migration.parse().map_err(malformed)?;
-    let assigned = assigned(&source, migration).map_err(PostcopyError::status)?;
+    let assigned = assigned_postcopy(&source, migration).map_err(PostcopyError::status)?;
     if assigned.peer != target {
         return Err(Status::permission_denied(format!(
             "{target} is not the target of {migration}"
         )));
     }
 
-    let reached = source.machine.failpoint("source-serving-pages").await;
-    reached.map_err(|error| PostcopyError::Transient(error).status())?;
+    let failpoint = source.machine.failpoint("source-serving-pages").await;
+    failpoint.map_err(|error| PostcopyError::Transient(error).status())?;
+
     // Only background requests are paced: a process is waiting for each of the others.
     let limit = assigned.params.bandwidth_bytes_per_s;
     let pacer = start.background.then(|| source.pacer.limited(limit));
     let bandwidth = source.history.bandwidth(&assigned.peer);
     let compression = AdaptiveCompression::with_link_rate(bandwidth);
-    let processes =
-        source.machine.blocking(move |machine| Ok(frozen_processes(machine, &assigned))).await;
-    let processes =
-        processes.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
+
+    let machine = source.machine.clone();
+    let processes = run_blocking(move || frozen_processes(&machine, &assigned)).await?;
     let server =
         PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
     let (responses, receiver) = mpsc::channel(2);
@@ -84,10 +84,21 @@ pub(crate) async fn serve_pages(
     Ok(receiver.into())
 }
 
+/// Runs `work` on a blocking thread, and converts its error for the target. A failure of the thread
+/// itself is transient.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, PostcopyError> + Send + 'static,
+) -> Result<T, Status> {
+    match blocking(move || Ok(work())).await {
+        Ok(result) => result.map_err(PostcopyError::status),
+        Err(error) => Err(PostcopyError::Transient(error).status()),
+    }
+}
+
 /// Finds a post-copy migration in this node's assignment (its desired state). If it is not listed,
 /// the task's remaining memory counts as lost, but only once a leader has sent the assignment,
 /// because the copy loaded from disk may be stale.
-fn assigned(
+fn assigned_postcopy(
     source: &MigrationSource,
     migration: MigrationId,
 ) -> Result<MigrationAssignment, PostcopyError> {
@@ -116,7 +127,7 @@ fn frozen_processes(
     let id = InstanceId { task: task.task.clone(), epoch: Epoch(task.epoch.0.saturating_sub(1)) };
     let mut all = BTreeMap::new();
     for member in active_containers(machine, &id)? {
-        let processes = frozen_in(machine, &member)?.into_iter();
+        let processes = frozen_container_pids(machine, &member)?.into_iter();
         all.extend(processes.map(|(inside, pid)| (process_number(member.number, inside), pid)));
     }
     Ok(all)
@@ -124,17 +135,19 @@ fn frozen_processes(
 
 /// Maps the PIDs inside a frozen container to host PIDs. A container that is gone has lost its
 /// memory for good, but one that isn't frozen is a transient error.
-fn frozen_in(
+fn frozen_container_pids(
     machine: &Machine,
     id: &InstanceContainer,
 ) -> Result<BTreeMap<u32, i32>, PostcopyError> {
     let gone = || PostcopyError::Lost(format!("{id} no longer exists on {}", machine.config.name));
     let cgroup = machine.cgroup(id);
-    let freezer =
-        match Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?) {
-            Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
-            freezer => freezer?,
-        };
+    let freezer_dir = cgroup.freezer_dir().context("the container's cgroup has no freezer")?;
+    let freezer = match Freezer::at(freezer_dir) {
+        Ok(freezer) => freezer,
+        Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
+        Err(error) => return Err(error.into()),
+    };
+
     let processes = processes(&freezer)?;
     if processes.is_empty() {
         return Err(gone());
@@ -173,13 +186,14 @@ impl PageServer {
         }
 
         // Once the migration leaves the assignment, the processes may be killed at any time.
-        assigned(&self.source, self.migration).map_err(PostcopyError::status)?;
+        assigned_postcopy(&self.source, self.migration).map_err(PostcopyError::status)?;
+
         let processes = self.processes.clone();
         let process = wanted.process;
-        let read = blocking(move || Ok(read(&processes, process, &pages))).await;
-        let read = read.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
+        let contents = run_blocking(move || read(&processes, process, &pages)).await?;
         let messages: Vec<_> =
-            read.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
+            contents.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
+
         if let Some(pacer) = &self.pacer {
             let bytes = messages.iter().map(|message| message.data.len() as u64).sum();
             tokio::time::sleep(pacer.take(bytes)).await;
@@ -195,34 +209,35 @@ fn read(
     process: u32,
     wanted: &Ranges,
 ) -> Result<Vec<Pages>, PostcopyError> {
-    let pid = processes.get(&process);
-    let pid = pid
-        .ok_or_else(|| PostcopyError::Lost(format!("the frozen task has no process {process}")))?;
-    let mut found = Vec::new();
+    let Some(&pid) = processes.get(&process) else {
+        return Err(PostcopyError::Lost(format!("the frozen task has no process {process}")));
+    };
 
     // File-backed pages are never requested: they were sent before the task resumed.
-    let files = Ranges::new();
-    let read =
-        read_pages::<Infallible>(*pid, wanted, &files, &mut |PageBatch { address, bytes }| {
+    let file_backed = Ranges::new();
+    let mut found = Vec::new();
+    let result =
+        read_pages::<Infallible>(pid, wanted, &file_backed, &mut |PageBatch { address, bytes }| {
             let span = Span { start: address, end: address + bytes.len() as u64 };
             let data = bytes.to_vec().into();
             found.push(Pages { process, ranges: Ranges::from_iter([span]), data });
             Ok(())
         });
 
-    let read = match read {
+    let unread_bytes = match result {
+        Ok(summary) => summary.unread.bytes(),
         Err(error) if error.process_exited() => {
             return Err(PostcopyError::Lost(format!("{:#}", anyhow!(error))));
         }
-        read => read?,
+        Err(error) => return Err(error.into()),
     };
-
-    match read.unread.bytes() {
-        0 => Ok(found),
-        unread_bytes => Err(PostcopyError::Lost(format!(
+    if unread_bytes > 0 {
+        return Err(PostcopyError::Lost(format!(
             "failed to read {unread_bytes} bytes of memory of process {process}"
-        ))),
+        )));
     }
+
+    Ok(found)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use dray_migration::preflight::{Blocker, summarize};
 use dray_model::assignment::TaskReport;
 use dray_model::ids::InstanceId;
 use dray_model::migration::predicted_freeze_limit_ms;
-use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
+use dray_model::spec::{MigrationEngine, MigrationMode, MigrationPolicy, OnTimeout};
 use dray_model::task::{Migratability, TaskPhase, TransferPhase};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -35,6 +35,13 @@ const BLOCKED_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// A check is followed by a pause of this many times its duration, so checks use about 2 % of one
 /// CPU at most.
 const PAUSE_FACTOR: u32 = 50;
+
+/// One run of a task instance. A restarted task begins a new run, with a new schedule.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TaskRun {
+    instance: InstanceId,
+    restarts: u32,
+}
 
 /// When a container's run is checked next. The interval doubles from the start, when applications
 /// open their files.
@@ -124,8 +131,7 @@ pub(crate) async fn run_preflights(
     source: MigrationSource,
     reports: watch::Receiver<Arc<StatusReports>>,
 ) {
-    // Keyed by instance and restart count, so that a restarted task begins a new schedule.
-    let mut schedules: BTreeMap<(InstanceId, u32), Schedule> = BTreeMap::new();
+    let mut schedules: BTreeMap<TaskRun, Schedule> = BTreeMap::new();
     loop {
         let now = Instant::now();
         let reports = reports.borrow().clone();
@@ -135,7 +141,7 @@ pub(crate) async fn run_preflights(
             .iter_mut()
             .filter(|(_, schedule)| schedule.due <= now)
             .min_by_key(|(_, schedule)| schedule.due);
-        let Some(((id, _), schedule)) = next else {
+        let Some((TaskRun { instance: id, .. }, schedule)) = next else {
             sleep(TICK).await;
             continue;
         };
@@ -157,7 +163,9 @@ pub(crate) async fn run_preflights(
             source.node.send_event(id, InstanceEvent::Inspected(result)).await;
         }
 
-        sleep(schedule.pause_after(took, Instant::now())).await;
+        // Limit the checks' share of the CPU.
+        let pause = schedule.pause_after(took, Instant::now());
+        sleep(pause).await;
     }
 }
 
@@ -165,15 +173,16 @@ pub(crate) async fn run_preflights(
 fn reschedule(
     source: &MigrationSource,
     reports: &StatusReports,
-    mut before: BTreeMap<(InstanceId, u32), Schedule>,
+    mut before: BTreeMap<TaskRun, Schedule>,
     now: Instant,
-) -> BTreeMap<(InstanceId, u32), Schedule> {
+) -> BTreeMap<TaskRun, Schedule> {
     let mut schedules = BTreeMap::new();
-    for task in reports.tasks.values().filter(|task| is_undisturbed(task)) {
-        let run = (InstanceId { task: task.task.clone(), epoch: task.epoch }, task.restarts);
+    for task in reports.tasks.values().filter(|task| is_running_without_transfer(task)) {
+        let instance = InstanceId { task: task.task.clone(), epoch: task.epoch };
+        let run = TaskRun { instance, restarts: task.restarts };
         let mut schedule = before.remove(&run).unwrap_or_else(|| Schedule::new(now));
-        // A dry run or a migration of this task has failed.
-        if source.rechecks.take(&run.0).is_some() {
+        // A task is marked for a recheck when a dry run or a migration of it fails.
+        if source.rechecks.take(&run.instance).is_some() {
             schedule.expedite(now);
         }
         schedules.insert(run, schedule);
@@ -186,7 +195,7 @@ fn reschedule(
     schedules
 }
 
-fn is_undisturbed(task: &TaskReport) -> bool {
+fn is_running_without_transfer(task: &TaskReport) -> bool {
     task.phase == TaskPhase::Running && task.transfer_phase == TransferPhase::Idle
 }
 
@@ -216,12 +225,7 @@ fn find_blockers(
     blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
 
     let Some(policy) = policy else { return Ok(blockers) };
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let limit_ms = predicted_freeze_limit_ms(
-        ms(policy.downtime_budget),
-        policy.max_downtime.map(ms),
-        policy.on_timeout,
-    );
+    let limit_ms = freeze_limit_ms(policy);
     blockers.extend(source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
 
     // Find out whether pre-restore supports the task only if that matters: if it is required, or
@@ -232,6 +236,7 @@ fn find_blockers(
             && policy.on_timeout != OnTimeout::PostCopy;
         match EngineChoice::new(machine, &candidate, policy.engine, is_plain_precopy) {
             EngineChoice::PreRestore(_) => {
+                // Drop the blockers that only CRIU has.
                 blockers.retain(|blocker| blocks(blocker, policy.engine))
             }
             EngineChoice::Unsupported(cause) if requires_pre_restore => return Err(cause),
@@ -239,6 +244,16 @@ fn find_blockers(
         }
     }
     Ok(blockers)
+}
+
+/// Returns the longest predicted freeze that a workload's policy accepts.
+fn freeze_limit_ms(policy: &MigrationPolicy) -> u64 {
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    predicted_freeze_limit_ms(
+        ms(policy.downtime_budget),
+        policy.max_downtime.map(ms),
+        policy.on_timeout,
+    )
 }
 
 #[cfg(test)]

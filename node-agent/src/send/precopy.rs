@@ -82,7 +82,7 @@ impl Precopy {
     /// Runs pre-copy rounds until the task should be frozen. An error means that the task must not
     /// be frozen.
     pub(super) fn run(&mut self) -> Result<()> {
-        let copied = self.copy();
+        let copied = self.copy_until_freeze();
         // Data sent during the freeze must arrive in order, so switch to a single connection.
         Handle::current().block_on(self.stream.close_memory_streams());
         let lifted = if copied.is_err() { self.throttle.lift() } else { Ok(()) };
@@ -95,7 +95,7 @@ impl Precopy {
     }
 
     /// Runs rounds as the controller decides, and returns when it is time to freeze the task.
-    fn copy(&mut self) -> Result<()> {
+    fn copy_until_freeze(&mut self) -> Result<()> {
         self.source.machine.failpoint_blocking("source-precopy")?;
         if let Some(reporter) = &self.reporter {
             reporter.report_start(self.round_number());
@@ -113,58 +113,73 @@ impl Precopy {
         loop {
             let decision = self.scan_and_decide(&mut state)?;
             match decision.action {
-                // A pre-restore can't freeze before its first round, however little there is to
-                // send.
-                PrecopyAction::Freeze | PrecopyAction::Force | PrecopyAction::Idle { .. }
-                    if self.engine.needs_round() =>
-                {
-                    self.round(&mut state, Duration::ZERO)?;
-                }
-                // Something transient blocks the freeze. Keep the target up to date meanwhile.
-                PrecopyAction::Freeze | PrecopyAction::Force
-                    if self.should_postpone_freeze(&state)? =>
-                {
-                    let pause = self.blockers.pause();
-                    if self.converge.is_precopy() {
-                        self.round(&mut state, pause)?
-                    } else {
-                        self.sleep(pause)?
-                    }
-                }
-
-                PrecopyAction::Freeze | PrecopyAction::Force => {
-                    // If CRIU has taken over during the last rounds, its pre-copy starts from
-                    // nothing.
-                    if self.engine.is_pre_restore() && !self.catch_up(&mut state)? {
-                        continue;
-                    }
-
-                    self.stream.outbox.lift_limit();
-                    tracing::info!(
-                        rounds = self.rounds.len(),
-                        reason = &*decision.reason,
-                        "freezing task"
-                    );
-                    return self.source.machine.failpoint_blocking("source-converged");
-                }
-                PrecopyAction::Cancel => bail!("{}", decision.reason),
+                PrecopyAction::Send { pause } => self.run_round_and_pause(&mut state, pause)?,
                 PrecopyAction::Throttle { permille } => {
-                    self.throttle.apply(permille)?;
-                    // `permille` is the CPU time that the task keeps, and this is what it loses.
-                    let percent = (1000 - permille.min(1000)) / 10;
-                    self.throttle_percent = self.throttle_percent.max(percent);
-                    self.source.machine.failpoint_blocking("source-throttled")?;
-                    self.round(&mut state, Duration::ZERO)?;
+                    self.throttle_task(permille)?;
+                    self.run_round(&mut state)?;
                 }
-                PrecopyAction::Send { pause } => self.round(&mut state, pause)?,
+                // A pre-restore needs its first round, however little there is to send.
+                PrecopyAction::Idle { .. } if self.engine.needs_round() => {
+                    self.run_round(&mut state)?;
+                }
                 PrecopyAction::Idle { pause } => self.sleep(pause)?,
+                PrecopyAction::Cancel => bail!("{}", decision.reason),
+                PrecopyAction::Freeze | PrecopyAction::Force => {
+                    let can_freeze = self.prepare_for_freeze(&mut state)?;
+                    if can_freeze {
+                        self.stream.outbox.lift_limit();
+                        tracing::info!(
+                            rounds = self.rounds.len(),
+                            reason = &*decision.reason,
+                            "freezing task"
+                        );
+                        return self.source.machine.failpoint_blocking("source-converged");
+                    }
+                }
             }
         }
     }
 
+    /// Leaves the task `permille` of its CPU time.
+    fn throttle_task(&mut self, permille: u32) -> Result<()> {
+        self.throttle.apply(permille)?;
+        let lost_percent = (1000 - permille.min(1000)) / 10;
+        self.throttle_percent = self.throttle_percent.max(lost_percent);
+        self.source.machine.failpoint_blocking("source-throttled")
+    }
+
+    /// Does the work that must come before the freeze for which the controller asks. Returns
+    /// whether the task can be frozen now. If not, the controller must decide again.
+    fn prepare_for_freeze(&mut self, state: &mut RoundState) -> Result<bool> {
+        // A pre-restore needs its first round, however little there is to send.
+        if self.engine.needs_round() {
+            self.run_round(state)?;
+            return Ok(false);
+        }
+
+        // Something transient blocks the freeze. Keep the target up to date meanwhile.
+        if self.should_postpone_freeze(state)? {
+            let pause = self.blockers.pause();
+            if self.converge.is_precopy() {
+                self.run_round_and_pause(state, pause)?;
+            } else {
+                self.sleep(pause)?;
+            }
+            return Ok(false);
+        }
+
+        if !self.engine.is_pre_restore() {
+            return Ok(true);
+        }
+
+        self.catch_up(state)?;
+        // If CRIU has taken over during those rounds, its pre-copy starts from nothing.
+        Ok(self.engine.is_pre_restore())
+    }
+
     /// Sends what has changed during the search for blockers, which takes longer than a
-    /// pre-restore's freeze. Returns `false` if CRIU has taken over.
-    fn catch_up(&mut self, state: &mut RoundState) -> Result<bool> {
+    /// pre-restore's freeze. Stops early if CRIU takes over.
+    fn catch_up(&mut self, state: &mut RoundState) -> Result<()> {
         for _ in 0..CATCH_UP_ROUNDS {
             if !state.converged || is_urgent(&self.source, self.migration_id()) {
                 break;
@@ -176,13 +191,13 @@ impl Precopy {
                 break;
             }
 
-            self.round(state, Duration::ZERO)?;
+            self.run_round(state)?;
             if !self.engine.is_pre_restore() {
-                return Ok(false);
+                break;
             }
         }
 
-        Ok(true)
+        Ok(())
     }
 
     fn fall_back(&mut self, cause: &anyhow::Error) -> Result<()> {
@@ -206,8 +221,7 @@ impl Precopy {
         let source = &self.source;
         let cancel = &self.cancel;
         self.trees.send_logs(&|| !cancel.is_cancelled() && !is_urgent(source, migration))?;
-        self.stream.outbox.put(OutboxItem::round(number))?;
-        self.wait_stored(number, None).map(drop)
+        self.sync_with_target(number)
     }
 
     /// Scans for changed memory and files, decides the next pre-copy step (such as another round or
@@ -216,11 +230,12 @@ impl Precopy {
         let now = Instant::now();
         let (memory_bytes, files) = self.pending()?;
         let pending_bytes = memory_bytes.saturating_add(files.send_bytes);
+        let previous_scan = state.scanned.replace(now);
         let measured = RoundMeasurement {
             elapsed: state.began.elapsed(),
             memory_bytes,
             files,
-            dirtied_in: state.scanned.replace(now).map_or(Duration::ZERO, |before| now - before),
+            dirtied_in: previous_scan.map_or(Duration::ZERO, |previous| now - previous),
             // A cost that was measured for this task already includes the time for shared memory.
             fixed: self.fixed_freeze_cost().max(self.engine.shared_memory_cost()),
             ..state.measured
@@ -240,22 +255,30 @@ impl Precopy {
             reporter.report_decision(&decision, self.round_number(), pending_bytes);
         }
 
-        // The leader waits for this report to freeze a group. It isn't needed if the task is frozen
-        // immediately.
+        self.report_convergence_once(&decision, state)?;
+        Ok(decision)
+    }
+
+    /// Tells the leader when the task is first ready to be frozen. The leader waits for this report
+    /// to freeze a group, so it isn't needed if the task is frozen immediately.
+    fn report_convergence_once(
+        &mut self,
+        decision: &PrecopyDecision,
+        state: &RoundState,
+    ) -> Result<()> {
         let keeps_running =
             matches!(decision.action, PrecopyAction::Send { .. } | PrecopyAction::Idle { .. });
         let is_ready = decision.converged && !self.engine.needs_round();
-        if is_ready
-            && keeps_running
-            && !self.reported_converged
-            && !self.should_postpone_freeze(state)?
-        {
-            self.reported_converged = true;
-            Handle::current()
-                .block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
+        if self.reported_converged || !keeps_running || !is_ready {
+            return Ok(());
+        }
+        if self.should_postpone_freeze(state)? {
+            return Ok(());
         }
 
-        Ok(decision)
+        self.reported_converged = true;
+        Handle::current().block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
+        Ok(())
     }
 
     /// Returns the amount of changed memory and files, or zero if the migration mode has no
@@ -270,74 +293,34 @@ impl Precopy {
         Ok((memory_bytes, self.trees.scan()?))
     }
 
+    /// Runs one pre-copy round, with no pause after it.
+    fn run_round(&mut self, state: &mut RoundState) -> Result<()> {
+        self.run_round_and_pause(state, Duration::ZERO)
+    }
+
     /// Runs one pre-copy round: sends the changes and waits for the target's acknowledgment. On
     /// timeout, the remainder is left for the freeze or the migration is canceled. The round lasts
     /// at least `pause`, unless the assignment changes.
-    fn round(&mut self, state: &mut RoundState, pause: Duration) -> Result<()> {
+    fn run_round_and_pause(&mut self, state: &mut RoundState, pause: Duration) -> Result<()> {
         let started = Instant::now();
         let number = self.round_number();
+        // Set again below, if this round is complete.
         state.measured.cleaned_bytes = 0;
 
-        // Pages on the parallel connections must not overtake the announcement of their memfd.
+        // The target must know of a new memfd before its pages arrive on the parallel connections.
         if self.engine.take_new_memfds() {
-            self.stream.outbox.put(OutboxItem::round(number))?;
-            self.wait_stored(number, None)?;
+            self.sync_with_target(number)?;
         }
 
         let link_bytes_before = self.stream.outbox.sent().total();
         let content_bytes_before = self.stream.outbox.content();
         let timeout_at = state.began + self.converge.timeout();
-        let cancel = self.cancel.clone();
-        let source = self.source.clone();
-        let migration = self.migration_id();
-        let should_continue = || {
-            Instant::now() < timeout_at && !cancel.is_cancelled() && !is_urgent(&source, migration)
-        };
-        // Send the memory, and then the files. A pre-restore's first round needs the files first.
-        if self.engine.needs_round() {
-            self.send_mount_points(number, &should_continue)?;
-        }
+        let should_continue = self.continue_until(timeout_at);
 
-        let part_bytes = self.converge.effective_bandwidth() / DEADLINE_CHECKS_PER_SECOND;
-        let scaler = self.migration.as_ref().map(|migration| StreamScaler {
-            machine: &self.source.machine,
-            migration,
-            stream: &self.stream,
-            connections: &mut self.connections,
-            since: (Instant::now(), self.stream.outbox.sent().memory),
-        });
-
-        match self.engine.send_while(part_bytes, &should_continue, scaler) {
-            Err(cause)
-                if matches!(cause.downcast_ref(), Some(dray_prerestore::Error::Unsupported(_))) =>
-            {
-                self.fall_back(&cause)?
-            }
-            sent => sent?,
-        }
-
-        self.trees.send_while(&should_continue)?;
-        // The list of cached files is only a hint for the target, so it is sent once.
-        if number == 1
-            && self.migration.as_ref().is_some_and(|migration| may_warm_up(&migration.task))
-        {
-            self.trees.send_page_cache(&should_continue)?;
-        }
-
-        // Wait until the target has stored the pages that were sent on the parallel streams.
-        self.stream.outbox.block_on(self.stream.flush(number))??;
-        let cancel_at = self.converge.cancels_on_timeout().then_some(timeout_at);
-        if cancel_at.is_some_and(|cancel_at| Instant::now() >= cancel_at) {
-            return self.on_timeout(state);
-        }
-        // The freeze is due, so the bandwidth limit would only delay it.
-        if !should_continue() {
-            self.stream.outbox.lift_limit();
-        }
-
-        self.stream.outbox.put(OutboxItem::round(number))?;
-        if !self.wait_stored(number, cancel_at)? {
-            return self.on_timeout(state);
+        self.send_changes(number, &should_continue)?;
+        let is_stored = self.end_round(number, timeout_at, &should_continue)?;
+        if !is_stored {
+            return self.fail_unless_converged(state);
         }
 
         // Measure the round for the next decision.
@@ -350,16 +333,90 @@ impl Precopy {
             state.measured.cleaned_bytes = state.measured.memory_bytes;
         }
 
-        let sent_bytes = state.measured.link_bytes;
         self.rounds.push(PreCopyRound {
             number,
-            sent_bytes,
+            sent_bytes: state.measured.link_bytes,
             // The next scan fills this in.
             dirty_bytes: 0,
             took_us: micros(took),
         });
 
         self.sleep(pause.saturating_sub(took))
+    }
+
+    /// Returns the test of whether a round may go on sending. It turns false at `timeout_at`, on
+    /// cancellation, or when the leader demands the freeze.
+    fn continue_until(&self, timeout_at: Instant) -> impl Fn() -> bool + use<> {
+        let cancel = self.cancel.clone();
+        let source = self.source.clone();
+        let migration = self.migration_id();
+        move || {
+            Instant::now() < timeout_at && !cancel.is_cancelled() && !is_urgent(&source, migration)
+        }
+    }
+
+    /// Sends the changed memory, and then the changed files.
+    fn send_changes(&mut self, round: u32, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        // A pre-restore's first round needs the files before the memory.
+        if self.engine.needs_round() {
+            self.send_mount_points(round, should_continue)?;
+        }
+        self.send_memory(should_continue)?;
+        self.trees.send_while(should_continue)?;
+
+        // The list of cached files is only a hint for the target, so it is sent once.
+        if round == 1
+            && let Some(migration) = &self.migration
+            && may_warm_up(&migration.task)
+        {
+            self.trees.send_page_cache(should_continue)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the changed memory. Falls back to CRIU if pre-restore turns out not to support the
+    /// task.
+    fn send_memory(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        let part_bytes = self.converge.effective_bandwidth() / DEADLINE_CHECKS_PER_SECOND;
+        let scaler = self.migration.as_ref().map(|migration| StreamScaler {
+            machine: &self.source.machine,
+            migration,
+            stream: &self.stream,
+            connections: &mut self.connections,
+            since: (Instant::now(), self.stream.outbox.sent().memory),
+        });
+
+        let sent = self.engine.send_while(part_bytes, should_continue, scaler);
+        if let Err(cause) = &sent
+            && let Some(dray_prerestore::Error::Unsupported(_)) = cause.downcast_ref()
+        {
+            return self.fall_back(cause);
+        }
+        sent
+    }
+
+    /// Waits until the target has stored a whole round. Returns `false` if `timeout_at` comes first
+    /// and the migration's policy is to cancel on timeout. Under other policies, it keeps waiting.
+    fn end_round(
+        &mut self,
+        number: u32,
+        timeout_at: Instant,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<bool> {
+        // First the pages that were sent on the parallel streams.
+        self.stream.outbox.block_on(self.stream.flush(number))??;
+
+        let cancel_at = self.converge.cancels_on_timeout().then_some(timeout_at);
+        if cancel_at.is_some_and(|cancel_at| Instant::now() >= cancel_at) {
+            return Ok(false);
+        }
+        // The freeze is due, so the bandwidth limit would only delay it.
+        if !should_continue() {
+            self.stream.outbox.lift_limit();
+        }
+
+        self.stream.outbox.put(OutboxItem::round(number))?;
+        self.wait_stored(number, cancel_at)
     }
 
     /// Sends the file trees, in which a pre-restore mounts and maps from its first update on.
@@ -369,13 +426,18 @@ impl Precopy {
             return self.fall_back(&dray_prerestore::Error::from(Unsupported::NoTime).into());
         }
 
+        self.sync_with_target(round)
+    }
+
+    /// Waits, without a deadline, until the target has stored all that was sent on the main stream.
+    fn sync_with_target(&mut self, round: u32) -> Result<()> {
         self.stream.outbox.put(OutboxItem::round(round))?;
         self.wait_stored(round, None).map(drop)
     }
 
     /// Handles a timeout in the middle of a pre-copy round. Fails unless pre-copy had converged, in
     /// which case the remaining data is small enough to send during the freeze.
-    fn on_timeout(&self, state: &RoundState) -> Result<()> {
+    fn fail_unless_converged(&self, state: &RoundState) -> Result<()> {
         let measured = RoundMeasurement { elapsed: state.began.elapsed(), ..state.measured };
         ensure!(state.converged, "{}", self.converge.not_converged_message(&measured));
         Ok(())

@@ -45,25 +45,28 @@ pub(super) async fn send_final_state(
     let began_us = unix_us();
     let started = Instant::now();
     let id = &candidate.member.instance;
-    if are_flows_stale(&dumped) {
+
+    // Start the background reads that the metadata needs.
+    if is_connection_list_stale(&dumped) {
         dumped.flows = external_flows(source, candidate);
     }
+    let mut totals = spawn_totals_reader(&source.machine, candidate);
 
-    let totals = final_totals(&source.machine, candidate);
-    // Wait for the transfers that began with the dump.
+    // Wait for the transfers of files and memory that began with the dump.
     let SentFiles { trees, volumes, began_us: files_began_us, took: files_took } =
-        (&mut dumped.trees).await.context("worker thread panicked")??;
-    let memory_bytes = (&mut dumped.processes.memory).await.context("worker thread panicked")?;
-    let memory_bytes = memory_bytes.context("failed to send the remaining memory")?;
+        join_worker(&mut dumped.trees).await??;
+    let memory_bytes = join_worker(&mut dumped.processes.memory)
+        .await?
+        .context("failed to send the remaining memory")?;
     source.frozen.record_wait(id, started.elapsed());
 
-    // Gather the task's metadata, and send it with the images.
-    let flows = (&mut dumped.flows).await.context("worker thread panicked")??;
-    let totals = totals.await.context("worker thread panicked")?;
-    let secondary_containers = sidecar_metadata(&source.machine, id)?;
-    let health = load_health(&source.machine, id);
-    let frozen_us = stream.target_time(dumped.frozen_us);
-    let metadata = TaskMetadata { frozen_us, health, flows, secondary_containers, totals };
+    let metadata = TaskMetadata {
+        flows: join_worker(&mut dumped.flows).await??,
+        totals: join_worker(&mut totals).await?,
+        secondary_containers: sidecar_metadata(&source.machine, id)?,
+        health: load_health(&source.machine, id),
+        frozen_us: stream.target_time(dumped.frozen_us),
+    };
     let final_archives = FinalArchives {
         outbox: stream.outbox.clone(),
         metadata,
@@ -73,29 +76,45 @@ pub(super) async fn send_final_state(
         with_checksums: candidate.spec.checksums,
     };
 
+    // A target that shares this node's kernel may take over the mounts, instead of copies of their
+    // files. This isn't awaited, so that a cancellation can't let the task be thawed halfway.
     if stream.takes_mounts {
-        // A cancellation must not let the task be thawed halfway through this.
         tokio::task::block_in_place(|| super::handover::begin(&source.machine, id))?;
     }
 
     let (freeze_guards, mut volume_sender) =
         source.machine.blocking(move |machine| final_archives.send(machine)).await?;
-    // Keep the volumes frozen until the migration commits or aborts. If it already has, they are
-    // thawed here.
+    // Keep the volumes frozen until the migration commits or aborts. If it already has, the task
+    // has no entry to keep the guards, and dropping them thaws the volumes.
     source.frozen.edit(id, |container| container.volumes = freeze_guards);
     stream.received().await?;
     volume_sender.confirm();
 
-    // Report the steps on the target's clock, on which the freeze ends.
     let mut steps = dump_steps(&dumped);
     steps.push(step(Side::Source, "files", files_began_us, files_took));
     steps.push(step(Side::Source, "transfer", began_us, started.elapsed()));
+    Ok(transfer_stats(stream, dumped, steps, memory_bytes))
+}
+
+/// Waits for the result of a thread. Fails if the thread has panicked.
+async fn join_worker<T>(worker: &mut JoinHandle<T>) -> Result<T> {
+    worker.await.context("worker thread panicked")
+}
+
+/// Sums up a completed transfer. `memory_bytes` is the memory that isn't in the CRIU images.
+fn transfer_stats(
+    stream: &MigrationStream,
+    dumped: CompletedDump,
+    mut steps: Vec<MigrationStep>,
+    memory_bytes: u64,
+) -> MigrationStats {
+    // Report the steps on the target's clock, on which the freeze ends.
     for step in &mut steps {
         step.started_us = stream.target_time(step.started_us);
     }
 
     let bytes = stream.outbox.sent();
-    Ok(MigrationStats {
+    MigrationStats {
         steps,
         bytes,
         files_renumbered: stream.renumbers_files,
@@ -104,7 +123,7 @@ pub(super) async fn send_final_state(
         engine: Some(dumped.processes.engine),
         engine_reason: dumped.processes.engine_reason,
         ..MigrationStats::default()
-    })
+    }
 }
 
 /// What is sent once the dump is complete.
@@ -130,7 +149,9 @@ impl FinalArchives {
 
         let mut has_new_links = false;
         for (archive, dump) in &self.dumps {
-            trees::send(&self.outbox, archive, &mut Tree::open(dump)?, &[])?;
+            // No process of the task writes to CRIU's images.
+            let writer_pids = [];
+            trees::send(&self.outbox, archive, &mut Tree::open(dump)?, &writer_pids)?;
             has_new_links |= has_link_remaps(dump)?;
         }
 
@@ -155,7 +176,7 @@ impl FinalArchives {
 }
 
 /// CRIU dumps after the connections have been listed, and a pre-restore describes before.
-fn are_flows_stale(CompletedDump { processes, .. }: &CompletedDump) -> bool {
+fn is_connection_list_stale(CompletedDump { processes, .. }: &CompletedDump) -> bool {
     let since_stop: Duration = processes.steps.iter().skip(1).map(|(_, took)| *took).sum();
     processes.engine == MigrationEngine::Criu && since_stop > FLOWS_AGE_MAX
 }
@@ -190,7 +211,10 @@ fn sidecar_metadata(
 
 /// Reads the frozen containers' counters in the background. A migration doesn't fail for their
 /// sake.
-fn final_totals(machine: &Machine, candidate: &DumpCandidate) -> JoinHandle<BTreeMap<u32, Totals>> {
+fn spawn_totals_reader(
+    machine: &Machine,
+    candidate: &DumpCandidate,
+) -> JoinHandle<BTreeMap<u32, Totals>> {
     let machine = machine.clone();
     let members: Vec<_> = candidate.all().map(|one| one.member.clone()).collect();
     spawn_blocking(move || {

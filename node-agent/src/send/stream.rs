@@ -92,7 +92,8 @@ impl MigrationStream {
     pub(super) async fn open(
         source: &MigrationSource,
         migration: &MigrationAssignment,
-        (id, candidate): (&InstanceId, &DumpCandidate),
+        id: &InstanceId,
+        candidate: &DumpCandidate,
         cancel: &CancellationToken,
     ) -> Result<MigrationStream> {
         let mut target =
@@ -118,12 +119,12 @@ impl MigrationStream {
         let first = start_message(migration, serde_json::to_vec(&demand)?, version);
         let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
         let responses = target.migrate(messages).await.map_err(refused)?;
-        let stream = MigrationStream::new(outbox, version, Box::pin(responses.into_inner()));
+
         Ok(MigrationStream {
             renumbers_files,
             takes_mounts,
             target_vdso: vdso[..].into(),
-            ..stream
+            ..MigrationStream::new(outbox, version, Box::pin(responses.into_inner()))
         })
     }
 

@@ -78,15 +78,19 @@ impl DumpCandidate {
     /// sidecars, and with a report that covers the whole task.
     fn inspect_with(machine: &Machine, id: &InstanceId, check: Check) -> Result<DumpCandidate> {
         let members = active_containers(machine, id)?;
-        let mut main = DumpCandidate::inspect_container(machine, &members[0], check)?;
-        if members.len() == 1 {
+        let main_member = &members[0];
+        let sidecar_members = &members[1..];
+
+        let mut main = DumpCandidate::inspect_container(machine, main_member, check)?;
+        if sidecar_members.is_empty() {
             return Ok(main);
         }
 
-        // Adding the report again labels its blockers with the container's name.
+        // With several containers, each blocker must name its own. `add` does that, so the task's
+        // report starts empty, and the main container's is added like the others.
         let main_report = std::mem::take(&mut main.report);
         main.report.add(&main.member.name, main_report);
-        for member in &members[1..] {
+        for member in sidecar_members {
             let mut sidecar = DumpCandidate::inspect_container(machine, member, check)
                 .map_err(|error| member.error_context(error))?;
             sidecar.spec.shares = Some(if sidecar.pid_namespace()? == main.pid_namespace()? {
@@ -117,15 +121,9 @@ impl DumpCandidate {
         self.files.identity.mounts = super::handover::offer(machine, &id, task, assignment)?;
 
         for (member, container) in InstanceContainer::containers(&id, task) {
-            let candidate = match self
-                .sidecars
-                .iter_mut()
-                .find(|candidate| candidate.member.number == member.number)
-            {
-                Some(sidecar) => sidecar,
-                // Number 0 is the main container. Any other that isn't listed has finished.
-                None if member.number == 0 => &mut self,
-                None => continue,
+            let Some(candidate) = self.container_mut(member.number) else {
+                // The container has finished.
+                continue;
             };
 
             // The scheduler migrates only tasks whose host paths are all shared.
@@ -137,6 +135,14 @@ impl DumpCandidate {
         }
 
         Ok(self)
+    }
+
+    /// Finds one of the task's running containers by its number, which is 0 for the main container.
+    fn container_mut(&mut self, number: u32) -> Option<&mut DumpCandidate> {
+        if number == 0 {
+            return Some(self);
+        }
+        self.sidecars.iter_mut().find(|sidecar| sidecar.member.number == number)
     }
 
     /// Returns the container's host paths by their mount points, in which the image's symlinks are
@@ -286,14 +292,13 @@ impl DumpCandidate {
     ) -> Result<TaskDemand> {
         let disk_bytes = disk_bytes(machine, id)?;
         let criu = &machine.about.capabilities.criu;
-        let needs = TargetRequirements::of(&self.report, &self.spec.mounts, disk_bytes, criu);
-        let memory_bytes = needs.memory_bytes.saturating_add(self.files.tmpfs_bytes);
-
+        let inspected = TargetRequirements::of(&self.report, &self.spec.mounts, disk_bytes, criu);
         let needs = TargetRequirements {
-            memory_bytes,
+            // Files on a tmpfs take memory too.
+            memory_bytes: inspected.memory_bytes.saturating_add(self.files.tmpfs_bytes),
             checkpoint_bytes: checkpoint_bytes(&self.report, params.dirty_tracking),
             first_id: machine.config.first_id,
-            ..needs
+            ..inspected
         };
 
         let identity = FileIdentity {

@@ -64,7 +64,7 @@ pub(crate) async fn thaw_detached(
     let name = id.to_string();
     let network = source.machine.network()?;
     source.machine.failpoint("source-thawing").await?;
-    source.machine.blocking_for(id, repair).await?;
+    source.machine.blocking_for(id, undo_dump_effects).await?;
     network.unblock_ingress(&name, ip).await?;
     source.machine.blocking_for(id, resume).await?;
 
@@ -93,7 +93,7 @@ pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
 
 /// Prepares a frozen container to resume: waits for CRIU's ptrace to detach, takes the container's
 /// sockets out of `TCP_REPAIR` mode and restores its CPU quota.
-fn repair(machine: &Machine, id: &InstanceId) -> Result<()> {
+fn undo_dump_effects(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active_containers(machine, id)?.iter() {
         repair_container(machine, member)?;
     }

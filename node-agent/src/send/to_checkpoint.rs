@@ -16,9 +16,12 @@ use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{MigrateResponse, MigrateStored, migrate_response};
 use futures::StreamExt as _;
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::migration::{TransferFailure, failed_while_running, preflight, unthrottle};
+use super::migration::{
+    TransferFailure, failed_while_frozen, failed_while_running, preflight, unthrottle,
+};
 use super::outgoing::{OutgoingTransfer, TransferRequest};
 use super::stream::{CheckpointMessages, MigrationStream};
 use super::task::DumpCandidate;
@@ -41,8 +44,8 @@ pub(crate) async fn take_checkpoint(
     cancel: &CancellationToken,
 ) -> InstanceEvent {
     let job = CheckpointJob { source, id, assigned, cancel, began: Instant::now() };
-    // Dropping this removes an incomplete file. That is slow, so it must wait until the error
-    // handling below has lifted the task's throttle.
+    // Dropping `temp_file` removes an incomplete file. That is slow, so it is only borrowed here,
+    // and dropped after the error handling below has lifted the task's throttle.
     let temp_file = source.checkpoints.store.temp_file();
     let taken = match &temp_file {
         Ok(path) => job.run(path).await,
@@ -91,7 +94,8 @@ impl CheckpointJob<'_> {
         let candidate = preflight(source, id, params, None).await.map_err(failed_while_running)?;
         let had_locks = candidate.files.identity.sensitive_file.is_some();
         let writer =
-            self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
+            self.create_file(temp_file, &candidate, params).await.map_err(failed_while_running)?;
+
         // A thread plays the migration's target, and writes what it receives to the file.
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
         let writing = spawn_blocking(move || write(writer, messages, &responses));
@@ -103,44 +107,23 @@ impl CheckpointJob<'_> {
             to: self.source.machine.config.name.clone(),
             migration: None,
         };
-        let sending = OutgoingTransfer { source, id, request, cancel, candidate, stream };
-        let mut sent = sending.run().await;
+        let transfer = OutgoingTransfer { source, id, request, cancel, candidate, stream };
+        let sent = send_to_writer(&transfer).await?;
 
-        // Stop the writer. If it failed first, its reason is the real cause.
-        if let Err(TransferFailure { cause, .. }) = &mut sent
-            && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
-        {
-            *cause = anyhow!("{reason}");
-        }
-
-        let stats = sent?;
         if leave_running {
-            thaw::try_thaw(self.source, self.id)
-                .await
-                .map_err(|cause| TransferFailure::new(cause, true))?;
+            thaw::try_thaw(source, id).await.map_err(failed_while_frozen)?;
         }
 
-        let freeze_us =
-            frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
-        let finished = async {
-            let writer = writing.await.context("worker thread panicked")??;
-            let at_ms = frozen_us(&stats).unwrap_or_default() / 1000;
-            let stats = CheckpointStats {
-                memory_bytes: stats.memory_bytes,
-                content_bytes: writer.content_bytes(),
-                freeze_us,
-                took_us: micros(self.began.elapsed()),
-                had_locks,
-            };
-            self.finish(temp_file, writer, stats, at_ms).await
-        };
-        let (file, stats) =
-            finished.await.map_err(|cause| TransferFailure::new(cause, !leave_running))?;
-        Ok(InstanceEvent::Captured { file, stats, frozen: !leave_running })
+        let frozen = !leave_running;
+        let (file, stats) = self
+            .commit_file(temp_file, writing, &sent, had_locks)
+            .await
+            .map_err(|cause| TransferFailure::new(cause, frozen))?;
+        Ok(InstanceEvent::Captured { file, stats, frozen })
     }
 
     /// Creates the checkpoint file and writes its header.
-    async fn open(
+    async fn create_file(
         &self,
         path: &Path,
         candidate: &DumpCandidate,
@@ -172,15 +155,28 @@ impl CheckpointJob<'_> {
         blocking(move || create_writer(&path, &header, &base_files)).await
     }
 
-    /// Completes the checkpoint file, syncs it to disk and renames it to its final name. `at_ms` is
-    /// when the task was frozen.
-    async fn finish(
+    /// Waits for the writer's thread, completes the checkpoint file, syncs it to disk and renames
+    /// it to its final name. The recorded freeze time ends when this is called.
+    async fn commit_file(
         &self,
         path: &Path,
-        writer: CheckpointWriter,
-        stats: CheckpointStats,
-        at_ms: u64,
+        writing: JoinHandle<Result<CheckpointWriter>>,
+        sent: &MigrationStats,
+        had_locks: bool,
     ) -> Result<(CheckpointFile, CheckpointStats)> {
+        let frozen_at_us = frozen_at_us(sent);
+        let freeze_us = frozen_at_us.map_or(0, |at_us| unix_us().saturating_sub(at_us));
+        let at_ms = frozen_at_us.unwrap_or_default() / 1000;
+
+        let writer = writing.await.context("worker thread panicked")??;
+        let stats = CheckpointStats {
+            memory_bytes: sent.memory_bytes,
+            content_bytes: writer.content_bytes(),
+            freeze_us,
+            took_us: micros(self.began.elapsed()),
+            had_locks,
+        };
+
         let path = path.to_owned();
         let name = self.assigned.checkpoint.clone();
         self.source.machine.failpoint("checkpoint-written").await?;
@@ -198,6 +194,22 @@ impl CheckpointJob<'_> {
     }
 }
 
+/// Runs the transfer. If it fails, stops the thread that writes the file.
+async fn send_to_writer(
+    transfer: &OutgoingTransfer<'_>,
+) -> Result<MigrationStats, TransferFailure> {
+    let mut sent = transfer.run().await;
+
+    if let Err(failure) = &mut sent {
+        let writer_error = transfer.stream.fail(format!("{:#}", failure.cause)).await;
+        // If the writer failed first, its error is the real cause.
+        if let Some(reason) = writer_error {
+            failure.cause = anyhow!("{reason}");
+        }
+    }
+    sent
+}
+
 fn create_writer(
     path: &Path,
     header: &CheckpointHeader,
@@ -208,7 +220,7 @@ fn create_writer(
 }
 
 /// Returns when the container was frozen, in Unix µs.
-fn frozen_us(stats: &MigrationStats) -> Option<u64> {
+fn frozen_at_us(stats: &MigrationStats) -> Option<u64> {
     stats.steps.iter().find(|step| step.name == "freeze").map(|step| step.started_us)
 }
 

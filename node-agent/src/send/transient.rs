@@ -87,43 +87,23 @@ impl TransientBlockers {
         waited: Duration,
         is_urgent: bool,
     ) -> Result<bool> {
-        // Checkpoints and the balancer's migrations don't wait for blockers.
-        let Some(execs) = &self.execs else { return Ok(false) };
-        // Known blockers are rechecked only at intervals, but an all-clear must always be fresh.
-        if self.found.is_empty()
-            || self.checked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL)
-        {
-            // The cheaper check is enough if the last one found nothing but forked children.
-            let is_thorough = !self.found.iter().all(Blocker::is_passing_fork);
-            self.found = self.candidate.current_blockers(is_thorough)?;
-            self.found.retain(|blocker| blocks(blocker, engine));
-            self.checked_at = Some(Instant::now());
+        // Checkpoints and the balancer's migrations have no `execs`, and don't wait for blockers.
+        if self.execs.is_none() {
+            return Ok(false);
         }
 
-        // Blockers with the same timeout share a clock, which stops only when none of them is left.
-        let since = |blocker: &Blocker| {
-            self.blocked_since.get(&blocker.timeout()).copied().unwrap_or_else(Instant::now)
-        };
-        self.blocked_since =
-            self.found.iter().map(|blocker| (blocker.timeout(), since(blocker))).collect();
+        self.refresh_blockers(engine)?;
+        self.update_blocked_since();
         if self.found.is_empty() {
             return Ok(false);
         }
 
-        let is_overdue = is_urgent
-            && self.urgent_at.get_or_insert_with(Instant::now).elapsed() >= URGENT_TIMEOUT;
-        // A blocker without a timeout isn't expected to pass, and expires at once.
-        let mut expired = Vec::new();
-        for blocker in &self.found {
-            let timeout = blocker.timeout();
-            if is_overdue || self.blocked_since[&timeout].elapsed() >= timeout.unwrap_or_default() {
-                expired.push(blocker.clone());
-            }
-        }
-        ensure_no_blockers(&expired)
+        ensure_no_blockers(&self.expired_blockers(is_urgent))
             .with_context(|| format!("gave up after waiting {} s", waited.as_secs()))?;
 
-        if self.found.iter().any(Blocker::is_exec) {
+        if let Some(execs) = &self.execs
+            && self.found.iter().any(Blocker::is_exec)
+        {
             execs.end_after(if is_urgent { Duration::ZERO } else { EXEC_GRACE });
         }
 
@@ -135,6 +115,47 @@ impl TransientBlockers {
         }
 
         Ok(true)
+    }
+
+    /// Inspects the task again. Known blockers are rechecked only at intervals, but an all-clear
+    /// must always be fresh.
+    fn refresh_blockers(&mut self, engine: MigrationEngine) -> Result<()> {
+        let is_due = self.checked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL);
+        if self.found.is_empty() || is_due {
+            // The cheaper check is enough if the last one found nothing but forked children.
+            let is_thorough = !self.found.iter().all(Blocker::is_passing_fork);
+            self.found = self.candidate.current_blockers(is_thorough)?;
+            self.found.retain(|blocker| blocks(blocker, engine));
+            self.checked_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Blockers with the same timeout share a clock, which stops only when none of them is left.
+    fn update_blocked_since(&mut self) {
+        let since = |blocker: &Blocker| {
+            self.blocked_since.get(&blocker.timeout()).copied().unwrap_or_else(Instant::now)
+        };
+        self.blocked_since =
+            self.found.iter().map(|blocker| (blocker.timeout(), since(blocker))).collect();
+    }
+
+    /// Returns the blockers that have outlasted their timeout, or all of them once an urgent freeze
+    /// has waited for [`URGENT_TIMEOUT`].
+    fn expired_blockers(&mut self, is_urgent: bool) -> Vec<Blocker> {
+        if is_urgent {
+            let urgent_since = self.urgent_at.get_or_insert_with(Instant::now);
+            if urgent_since.elapsed() >= URGENT_TIMEOUT {
+                return self.found.clone();
+            }
+        }
+
+        let has_expired = |blocker: &&Blocker| {
+            // A blocker without a timeout isn't expected to pass, and expires at once.
+            let timeout = blocker.timeout();
+            self.blocked_since[&timeout].elapsed() >= timeout.unwrap_or_default()
+        };
+        self.found.iter().filter(has_expired).cloned().collect()
     }
 
     /// Whether the task has connections that no process owns. After a timeout, the freeze is

@@ -45,7 +45,7 @@ impl FileSender {
         let OutgoingTransfer { source, id, candidate, stream, .. } = transfer;
         // If the target takes over the mounts, only the logs are sent.
         let (copied_trees, volumes) = if stream.takes_mounts {
-            Default::default()
+            (&[][..], VolumeSender::default())
         } else {
             (candidate.files.trees.as_slice(), VolumeSender::open(transfer)?)
         };
@@ -80,17 +80,17 @@ impl FileSender {
             let pending =
                 tree.pending().with_context(|| format!("failed to scan archive `{archive}`"))?;
             // Saturate, because a sparse file can have any apparent size.
+            let inode_bytes = pending.new_inodes.saturating_mul(TMPFS_INODE_COST_BYTES);
+            let send_bytes = pending.send_bytes.saturating_add(inode_bytes);
+            files.send_bytes = files.send_bytes.saturating_add(send_bytes);
             files.read_bytes = files.read_bytes.saturating_add(pending.read_bytes);
-            files.send_bytes = files.send_bytes.saturating_add(pending.send_bytes);
-            files.send_bytes = files
-                .send_bytes
-                .saturating_add(pending.new_inodes.saturating_mul(TMPFS_INODE_COST_BYTES));
-            total_read.bytes = total_read.bytes.saturating_add(tree.read_stats().bytes);
 
+            total_read.bytes = total_read.bytes.saturating_add(tree.read_stats().bytes);
             total_read.took += tree.read_stats().took;
         }
+        files.send_bytes = files.send_bytes.saturating_add(self.volumes.flush_and_scan()?);
 
-        files.send_bytes = files.send_bytes.saturating_add(self.volumes.pending()?);
+        // The trees count their reads since they were opened.
         let previous_read = std::mem::replace(&mut self.read, total_read);
         files.last_read_bytes = total_read.bytes.saturating_sub(previous_read.bytes);
         files.last_read_time = total_read.took.saturating_sub(previous_read.took);
@@ -164,21 +164,14 @@ impl FileSender {
         let started = Instant::now();
         if freezing.is_none() {
             // Flush first, so that little remains once the volumes are frozen.
-            self.volumes.pending()?;
+            self.volumes.flush_and_scan()?;
             self.volumes.send_while(&self.outbox, &|| true)?;
         }
-        for container in &self.containers {
-            if let Err(error) = container.flush_output() {
-                // Not fatal: with a full disk, the log would lose lines without a migration too.
-                let instance = container.instance();
-                let error = anyhow::Error::from(error);
-                tracing::warn!(%instance, "failed to flush container output to the log: {error:#}");
-            }
-        }
+        self.flush_logs();
         self.send_frozen()?;
 
-        // No CRIU writes to the volumes in this case, so they can be completed at once. The early
-        // guards keep them frozen until `finish_volumes` has its own.
+        // A pre-restore runs no CRIU that could write to the volumes, so they are completed at
+        // once. The early guards keep them frozen until `finish_volumes` has its own.
         if let Some(freezing) = freezing {
             let _guards = Handle::current().block_on(freezing)??;
             let volumes = Some(self.finish_volumes()?);
@@ -190,13 +183,25 @@ impl FileSender {
         let is_watched = self.volumes.are_watched_by(&self.pids()?);
         let mut volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
         let took = started.elapsed();
+
         // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to
         // deleted files.
         if dumped.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-            // Dropping the guards thaws the volumes.
+            // Dropping the guards thaws the volumes. They are frozen again after the dump.
             volumes = None;
         }
         Ok(SentFiles { trees: self, volumes, began_us, took })
+    }
+
+    fn flush_logs(&self) {
+        for container in &self.containers {
+            if let Err(error) = container.flush_output() {
+                // Not fatal: with a full disk, the log would lose lines without a migration too.
+                let instance = container.instance();
+                let error = anyhow::Error::from(error);
+                tracing::warn!(%instance, "failed to flush container output to the log: {error:#}");
+            }
+        }
     }
 
     /// Sends the frozen task's remaining file changes: those made before the freeze, and those that

@@ -50,7 +50,7 @@ struct Volume {
     archive: Archive,
     source: SenderGuard,
     /// The volume's name, until the target has said what it has.
-    unsynced: Option<String>,
+    name_to_resync: Option<String>,
     image: PathBuf,
     /// The volume's mount point.
     mount_point: PathBuf,
@@ -83,7 +83,7 @@ impl VolumeSender {
                 source: source
                     .with_context(|| format!("failed to track writes to volume {name}"))?,
                 // A checkpoint has no target to compare with.
-                unsynced: transfer.request.migration.is_some().then(|| name.clone()),
+                name_to_resync: transfer.request.migration.is_some().then(|| name.clone()),
                 archive: Archive::Blocks(name),
                 image: local.image(),
                 mount_point: local.mount_point(),
@@ -96,10 +96,11 @@ impl VolumeSender {
     /// Asks a migration's target what it already has of each volume (its baseline), so that those
     /// blocks are skipped. Each volume is asked about only once.
     pub(super) fn resync(&mut self, stream: &MigrationStream) -> Result<()> {
-        for Volume { source, image, unsynced, .. } in &mut self.0 {
-            let Some(name) = unsynced.take() else { continue };
-            // If both copies have been tracked since they were last compared, their link saves the
-            // target from sending checksums.
+        for Volume { source, image, name_to_resync, .. } in &mut self.0 {
+            let Some(name) = name_to_resync.take() else { continue };
+
+            // Two copies have a link if both have been tracked since they were last compared. Its
+            // ID saves the target from sending checksums.
             let link = source.link().map(|link| link.0);
             stream
                 .outbox
@@ -128,8 +129,8 @@ impl VolumeSender {
         }
     }
 
-    /// Returns the bytes of volume blocks that the next pre-copy round would send.
-    pub(super) fn pending(&mut self) -> Result<u64> {
+    /// Flushes the volumes, and returns the bytes that the next pre-copy round would send.
+    pub(super) fn flush_and_scan(&mut self) -> Result<u64> {
         self.0.iter_mut().try_fold(0_u64, |sum, volume| {
             let pending = volume.source.pending();
             let pending =

@@ -103,6 +103,25 @@ pub(super) async fn import(
 
     let temp_file = checkpoints.store.temp_file()?;
     let mut file = create(&temp_file).map_err(rpc::internal)?;
+    receive_file(checkpoints, &mut requests, &mut file).await?;
+
+    let importer = checkpoints.clone();
+    let stored = checkpoints.blocking(move |_| {
+        file.sync_all().path_context("sync", &temp_file)?;
+        validate_and_store(&importer, &temp_file, &name)
+    });
+    let response = stored.await.map_err(rpc::invalid_argument)?;
+    refresh(checkpoints).await;
+
+    Ok(response)
+}
+
+/// Writes the chunks of an upload to `file`. Fails at the size limit, or at the disk's reserve.
+async fn receive_file(
+    checkpoints: &Checkpoints,
+    requests: &mut Streaming<ImportCheckpointRequest>,
+    file: &mut File,
+) -> Result<(), Status> {
     let mut received_bytes = 0;
     while let Some(request) = requests.message().await? {
         let Some(Message::Chunk(chunk)) = request.message else {
@@ -119,27 +138,20 @@ pub(super) async fn import(
         }
 
         let written = tokio::task::block_in_place(|| {
-            checkpoints.machine.limits.reserve.check().and_then(|()| file.write_all(&chunk))
+            checkpoints.machine.limits.reserve.check()?;
+            file.write_all(&chunk)
         });
         written.map_err(|error| {
             Status::internal(format!("failed to write the checkpoint file: {error}"))
         })?;
     }
 
-    let importer = checkpoints.clone();
-    let adopted = checkpoints.blocking(move |_| {
-        file.sync_all().path_context("sync", &temp_file)?;
-        adopt(&importer, &temp_file, &name)
-    });
-    let response = adopted.await.map_err(rpc::invalid_argument)?;
-    refresh(checkpoints).await;
-
-    Ok(response)
+    Ok(())
 }
 
 /// Validates an imported checkpoint by reading it in full, then adds it to this node's checkpoint
 /// store. Rejects a file that can't be restored.
-fn adopt(
+fn validate_and_store(
     checkpoints: &Checkpoints,
     path: &Path,
     name: &CheckpointName,
@@ -149,6 +161,7 @@ fn adopt(
         chain.header().subject.base.is_none(),
         "the checkpoint is incremental and its base is missing"
     );
+    // A replay that discards its messages checks that each of them can be rebuilt.
     chain.replay(&mut |_| Ok(()))?;
 
     let header = chain.header().clone();

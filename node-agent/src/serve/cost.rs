@@ -36,6 +36,16 @@ pub(super) struct EstimateInputs {
     pub(super) node_limit: Option<u64>,
 }
 
+/// How a migration's work divides between pre-copy and the freeze.
+struct TransferWork {
+    /// Sent before the freeze.
+    precopy_bytes: u64,
+    /// Sent during the freeze.
+    frozen_bytes: u64,
+    /// Checked for changes during the freeze.
+    compared_bytes: u64,
+}
+
 /// Estimates the cost of a migration, using the bandwidth measured in earlier migrations to the
 /// target or else a default. Bandwidth limits don't apply during the freeze.
 pub(super) fn estimate(
@@ -45,26 +55,14 @@ pub(super) fn estimate(
 ) -> MigrationEstimate {
     let EstimateInputs { params, engine, known, node_limit } = inputs;
     let full_bandwidth = known.bandwidth.unwrap_or(ASSUMED_BANDWIDTH).max(1);
-    let limits = params.bandwidth_bytes_per_s.into_iter().chain(*node_limit);
-    let bandwidth = limits.fold(full_bandwidth, u64::min).max(1);
-    let memory = report.resident_bytes;
-    let shared = report.shared_bytes.min(memory);
-
-    // The bytes sent before the freeze, sent during the freeze, and checked for changes during the
-    // freeze.
-    let (precopy_bytes, frozen_bytes, compared_bytes) =
-        match (params.mode.has_precopy(), params.dirty_tracking) {
-            (true, DirtyTracking::SoftDirty | DirtyTracking::WriteProtect) => {
-                (memory.saturating_add(files_bytes), 0, shared)
-            }
-            (true, DirtyTracking::None) => (files_bytes, memory, 0),
-            (false, _) => (0, memory.saturating_add(files_bytes), 0),
-        };
+    let limits = [params.bandwidth_bytes_per_s, *node_limit];
+    let bandwidth = limits.into_iter().flatten().fold(full_bandwidth, u64::min).max(1);
+    let work = divide_work(report, files_bytes, params);
 
     let time_us = |bytes, rate| micros(time(bytes, rate));
     let freeze_us = micros(known.fixed)
-        .saturating_add(time_us(frozen_bytes, full_bandwidth))
-        .saturating_add(time_us(compared_bytes, SHARED_MEMORY_BYTES_PER_S));
+        .saturating_add(time_us(work.frozen_bytes, full_bandwidth))
+        .saturating_add(time_us(work.compared_bytes, SHARED_MEMORY_BYTES_PER_S));
 
     MigrationEstimate {
         memory_bytes: report.resident_bytes,
@@ -72,12 +70,38 @@ pub(super) fn estimate(
         // Unknown: the rate is measured only during a migration.
         dirty_bytes_per_second: 0,
         bandwidth_bytes_per_second: bandwidth,
-        precopy: from_us(time_us(precopy_bytes, bandwidth)),
+        precopy: from_us(time_us(work.precopy_bytes, bandwidth)),
         freeze: from_us(freeze_us),
         processes: u32::try_from(report.counts.processes).unwrap_or(u32::MAX),
         engine: v1::MigrationEngine::from(*engine).into(),
         // The caller fills this in.
         engine_reason: String::new(),
+    }
+}
+
+/// Applies the table in the module's documentation.
+fn divide_work(
+    report: &PreflightReport,
+    files_bytes: u64,
+    params: &MigrationParams,
+) -> TransferWork {
+    let memory_bytes = report.resident_bytes;
+    let all_bytes = memory_bytes.saturating_add(files_bytes);
+    if !params.mode.has_precopy() {
+        return TransferWork { precopy_bytes: 0, frozen_bytes: all_bytes, compared_bytes: 0 };
+    }
+
+    match params.dirty_tracking {
+        DirtyTracking::SoftDirty | DirtyTracking::WriteProtect => TransferWork {
+            precopy_bytes: all_bytes,
+            frozen_bytes: 0,
+            compared_bytes: report.shared_bytes.min(memory_bytes),
+        },
+        DirtyTracking::None => TransferWork {
+            precopy_bytes: files_bytes,
+            frozen_bytes: memory_bytes,
+            compared_bytes: 0,
+        },
     }
 }
 

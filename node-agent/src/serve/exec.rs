@@ -63,14 +63,15 @@ pub(super) async fn exec(
 
     let (responses, receiver) = mpsc::channel(16);
     let command_io = CommandIo::of(stdio, start.stdin)?;
-    let control = async_fd(exec.as_fd().try_clone_to_owned()?)?;
-    let input = tokio::spawn(feed(requests, command_io.input, command_io.terminal));
+    // This becomes readable when the command exits.
+    let exit_fd = async_fd(exec.as_fd().try_clone_to_owned()?)?;
+    let input = tokio::spawn(forward_input(requests, command_io.input, command_io.terminal));
 
     tokio::spawn(async move {
         // A migration of the task sets a deadline for its commands. `evicted` warns the client of
         // that deadline, and completes once it has passed.
         let evicted = deadlines.expired(&id, |left| warn_of_migration(&responses, start.tty, left));
-        forward_until_exit(exec, (&control, &command_io.outputs), &responses, evicted).await;
+        forward_until_exit(exec, &exit_fd, &command_io.outputs, &responses, evicted).await;
         input.abort();
     });
 
@@ -143,35 +144,38 @@ fn nonblocking(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     async_fd(fd)
 }
 
-/// Forwards an exec command's output and then its exit code to the client. `control` becomes
+/// Forwards an exec command's output and then its exit code to the client. `exit_fd` becomes
 /// readable when the command exits. If `evicted` completes before that, the command is killed so
 /// that its task can migrate.
 async fn forward_until_exit(
     mut exec: Exec,
-    (control, outputs): (&AsyncFd<OwnedFd>, &[Output]),
+    exit_fd: &AsyncFd<OwnedFd>,
+    outputs: &[Output],
     responses: &ResponseSender<ExecResponse>,
     evicted: impl Future<Output = ()>,
 ) {
-    let pumps = join_all(outputs.iter().map(|output| pump(output, control, responses)));
-    // A command that has exited doesn't block a migration, however slowly its client reads.
+    let forwarding =
+        join_all(outputs.iter().map(|output| forward_output(output, exit_fd, responses)));
+    // A command that has exited doesn't block a migration, however slowly its client reads, so its
+    // eviction never completes.
     let evicted = async {
         evicted.await;
-        if control.readable().now_or_never().is_some() {
+        let has_exited = exit_fd.readable().now_or_never().is_some();
+        if has_exited {
             std::future::pending().await
         }
     };
 
     let has_exited = tokio::select! {
         // Cancel-safe: output is dropped only if the client has disconnected, or gets an error.
-        _ = async { tokio::join!(pumps, control.readable()) } => true,
+        _ = async { tokio::join!(forwarding, exit_fd.readable()) } => true,
         () = responses.closed() => false,
         () = evicted => false,
     };
 
     // Dropping `exec` kills the command if it is still running, and waits for its helper process.
-    let Ok(exit_result) = spawn_limited(move || has_exited.then(|| exec.wait())).await else {
-        return;
-    };
+    let reap = move || if has_exited { Some(exec.wait()) } else { None };
+    let Ok(exit_result) = spawn_limited(reap).await else { return };
     let final_response = match exit_result {
         Some(Ok(exit)) => Ok(ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) }),
         Some(Err(error)) => Err(refused(error)),
@@ -184,28 +188,31 @@ async fn forward_until_exit(
 
 /// Forwards an exec command's stdout or stderr to the client, until it closes or the command exits.
 /// Returns `None` if it stops early, because the output or the client is gone.
-async fn pump(
+async fn forward_output(
     (fd, wrap): &Output,
-    control: &AsyncFd<OwnedFd>,
+    exit_fd: &AsyncFd<OwnedFd>,
     responses: &ResponseSender<ExecResponse>,
 ) -> Option<()> {
     let send =
         |bytes: Vec<u8>| responses.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
     let mut grace_expired = std::pin::pin!(async {
-        let _exited = control.readable().await;
+        let _exited = exit_fd.readable().await;
         tokio::time::sleep(OUTPUT_GRACE).await;
     });
 
     loop {
         tokio::select! {
             // Cancel-safe: a cancelled read consumes no data.
-            bytes = fd.async_io(Interest::READABLE, read) => send(bytes.ok()?).await.ok()?,
+            result = fd.async_io(Interest::READABLE, read) => {
+                let bytes = result.ok()?;
+                send(bytes).await.ok()?;
+            }
             () = &mut grace_expired => break,
         }
     }
 
-    // With a slow client, the pipe may still hold the command's output. Anything beyond the pipe's
-    // capacity is from other processes.
+    // The command has exited, but with a slow client, the pipe may still hold its output. `read`
+    // fails once the pipe is empty. Anything beyond the pipe's capacity is from other processes.
     let mut bytes_left = rustix::pipe::fcntl_getpipe_size(fd).unwrap_or(TERMINAL_BYTES_MAX);
     while bytes_left > 0 {
         let bytes = read(fd.get_ref()).ok()?;
@@ -227,7 +234,7 @@ fn read(fd: &OwnedFd) -> std::io::Result<Vec<u8>> {
 }
 
 /// Forwards the client's stdin and terminal resizes until the request stream ends.
-async fn feed(
+async fn forward_input(
     mut requests: Streaming<ExecRequest>,
     mut input: Option<AsyncFd<OwnedFd>>,
     terminal: Option<OwnedFd>,

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use dray_model::ids::TaskId;
+use dray_model::ids::{InstanceId, TaskId};
 use dray_network::NetNs;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::forward_request::Message;
@@ -19,6 +19,7 @@ use tonic::Status;
 
 use super::AgentService;
 use crate::instance::live;
+use crate::machine::Machine;
 use crate::rpc::{self, ResponseSender, ResponseStream};
 
 /// Timeout for connecting to a task's port.
@@ -46,8 +47,8 @@ pub(super) async fn forward(
     let (from_task, to_task) = stream.into_split();
 
     let (responses, receiver) = mpsc::channel(16);
-    tokio::spawn(feed(requests, to_task));
-    tokio::spawn(pump(from_task, responses));
+    tokio::spawn(forward_to_task(requests, to_task));
+    tokio::spawn(forward_to_client(from_task, responses));
 
     Ok(receiver.into())
 }
@@ -62,16 +63,8 @@ async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<T
     match connected.map_err(|_| io::Error::from(ErrorKind::TimedOut))? {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
             let id = assigned.instance();
-            let via_localhost = agent.machine.blocking(move |machine| {
-                let (container, _) = live(machine, &id)?;
-                let init = container.init()?.context("container has no running process")?;
-                let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-                let namespace = NetNs::from(init.open_netns()?);
-                let stream = namespace
-                    .run(move || std::net::TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))??;
-                stream.set_nonblocking(true)?;
-                Ok(stream)
-            });
+            let via_localhost =
+                agent.machine.blocking(move |machine| connect_to_localhost(machine, &id, port));
 
             // If the fallback fails too, report the original refusal.
             via_localhost.await.map_or(Err(error), TcpStream::from_std)
@@ -80,8 +73,25 @@ async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<T
     }
 }
 
+/// Connects to a port on localhost inside a task's network namespace.
+fn connect_to_localhost(
+    machine: &Machine,
+    id: &InstanceId,
+    port: u16,
+) -> anyhow::Result<std::net::TcpStream> {
+    let (container, _) = live(machine, id)?;
+    let init = container.init()?.context("container has no running process")?;
+    let namespace = NetNs::from(init.open_netns()?);
+
+    let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let stream =
+        namespace.run(move || std::net::TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))??;
+    stream.set_nonblocking(true)?;
+    Ok(stream)
+}
+
 /// Forwards the client's data to the task until the client closes its stream.
-async fn feed(mut requests: Streaming<ForwardRequest>, mut to: OwnedWriteHalf) {
+async fn forward_to_task(mut requests: Streaming<ForwardRequest>, mut to: OwnedWriteHalf) {
     while let Ok(Some(request)) = requests.message().await {
         if let Some(Message::Data(bytes)) = request.message
             && to.write_all(&bytes).await.is_err()
@@ -93,24 +103,30 @@ async fn feed(mut requests: Streaming<ForwardRequest>, mut to: OwnedWriteHalf) {
 }
 
 /// Forwards the task's data to the client until either side closes.
-async fn pump(mut from: OwnedReadHalf, responses: ResponseSender<ForwardResponse>) {
+async fn forward_to_client(mut from: OwnedReadHalf, responses: ResponseSender<ForwardResponse>) {
+    // An empty first message signals that the connection is open.
+    if responses.send(Ok(ForwardResponse::default())).await.is_err() {
+        return;
+    }
+
     let mut buffer = vec![0; CHUNK_BYTES];
-    let mut count = 0;
     loop {
-        // The first message is empty and signals that the connection is open.
-        let data = buffer[..count].to_vec().into();
+        let read = tokio::select! {
+            // Cancel-safe: the client has disconnected.
+            read = from.read(&mut buffer) => read,
+            () = responses.closed() => return,
+        };
+
+        let data = match read {
+            Ok(0) => return,
+            Ok(count) => buffer[..count].to_vec().into(),
+            Err(error) => {
+                let _ = responses.send(Err(Status::aborted(error.to_string()))).await;
+                return;
+            }
+        };
         if responses.send(Ok(ForwardResponse { data })).await.is_err() {
             return;
         }
-
-        count = tokio::select! {
-            read = from.read(&mut buffer) => match read {
-                Ok(0) => return,
-                Ok(count) => count,
-                Err(error) =>
-                    return drop(responses.send(Err(Status::aborted(error.to_string()))).await),
-            },
-            () = responses.closed() => return,
-        };
     }
 }

@@ -1,6 +1,7 @@
 //! Imports container images uploaded by users.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{Error, Read, Seek};
 
 use anyhow::{Context as _, Result, ensure};
@@ -68,24 +69,15 @@ pub(super) fn describe(ImportedImage { reference, image }: &ImportedImage) -> St
 /// Imports a tar archive that contains container images or a plain root filesystem.
 fn import_archive(
     images: &Images,
-    reader: impl Read,
+    mut reader: impl Read,
     reference: Option<ImageReference>,
 ) -> Result<Vec<ImportedImage>> {
     let machine = &images.machine;
     let store = &images.machine.images;
 
-    // Spool the archive to a file, because it may have to be read twice.
-    let mut archive = tempfile::tempfile_in(&machine.config.data_dir)
-        .context("failed to create a temporary file for the archive")?;
+    // The archive may have to be read twice.
     let max_bytes = machine.limits.image.max_bytes;
-    // Read one byte more than the limit, to detect an archive that exceeds it.
-    let mut reader = machine.limits.reserve.guard(reader).take(max_bytes.saturating_add(1));
-    let bytes = std::io::copy(&mut reader, &mut archive)?;
-    ensure!(
-        bytes <= max_bytes,
-        "archive size exceeds the limit of {max_bytes} bytes (`limits.image`)"
-    );
-    archive.rewind()?;
+    let mut archive = spool_to_file(machine, &mut reader, max_bytes)?;
 
     let options =
         ImportOptions { reference: reference.clone(), max_bytes, ..ImportOptions::default() };
@@ -106,7 +98,8 @@ fn import_archive(
     let pinned =
         |ImportedImage { reference, image }: &ImportedImage| reference.pinned(&image.manifest);
     // If one image is unusable, undo the whole import, but keep what the node had before it.
-    if let Err(error) = imported.iter().try_for_each(|image| check(machine, image)) {
+    if let Err(error) = imported.iter().try_for_each(|image| check_name_and_unpack(machine, image))
+    {
         for image in imported.iter().filter(|image| !already_stored.contains(&pinned(image))) {
             store.remove(&image.reference, &image.image.manifest)?;
         }
@@ -121,8 +114,28 @@ fn import_archive(
     Ok(imported)
 }
 
+/// Copies an upload to an unnamed temporary file, and returns the file, rewound.
+fn spool_to_file(machine: &Machine, upload: &mut impl Read, max_bytes: u64) -> Result<File> {
+    let mut file = tempfile::tempfile_in(&machine.config.data_dir)
+        .context("failed to create a temporary file for the archive")?;
+
+    // Read one byte more than the limit, to detect an archive that exceeds it.
+    let mut upload = machine.limits.reserve.guard(upload).take(max_bytes.saturating_add(1));
+    let bytes = std::io::copy(&mut upload, &mut file)?;
+    ensure!(
+        bytes <= max_bytes,
+        "archive size exceeds the limit of {max_bytes} bytes (`limits.image`)"
+    );
+
+    file.rewind()?;
+    Ok(file)
+}
+
 /// Checks that an imported container image has a usable name and can be unpacked.
-fn check(machine: &Machine, ImportedImage { reference, image }: &ImportedImage) -> Result<()> {
+fn check_name_and_unpack(
+    machine: &Machine,
+    ImportedImage { reference, image }: &ImportedImage,
+) -> Result<()> {
     ensure!(
         reference.digest().is_none(),
         "image name {reference} must not contain a digest: specify NAME:TAG with --name"

@@ -31,6 +31,8 @@ use crate::rpc::{self, ResponseSender, ResponseStream};
 const MAX_BATCH_ENTRIES: usize = 128;
 /// Polling interval when following a log.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A position that no log reaches, for reading all that a log has.
+const END_OF_LOG: u64 = u64::MAX;
 
 /// Streams the log of a task on this node.
 pub(super) async fn logs(
@@ -38,7 +40,7 @@ pub(super) async fn logs(
     request: LogsRequest,
 ) -> Result<ResponseStream<LogsResponse>, Status> {
     let task: TaskId = request.task.parse().map_err(rpc::invalid_argument)?;
-    let id = instance(&agent, &task)?;
+    let id = newest_instance(&agent, &task)?;
     let member = super::find_container(&agent, &id, &request.container)?;
     let current = log_dir(&agent.machine, &member);
     let previous = previous_log_dir(&agent.machine, &member);
@@ -51,13 +53,14 @@ pub(super) async fn logs(
 
     // Between two runs there is no current log, and the most recent one is the previous run's. A
     // client that follows the log waits for the next run instead.
-    let dir =
-        if request.previous || !(request.follow || current.is_dir()) { previous } else { current };
+    let is_between_runs = || !current.is_dir();
+    let reads_previous = request.previous || (!request.follow && is_between_runs());
+    let dir = if reads_previous { previous } else { current };
+
     let (responses, stream) = mpsc::channel(2);
     tokio::spawn(async move {
-        if let Err(error) =
-            send(dir, &request, &responses, move || may_write(&agent, &member)).await
-        {
+        let may_grow = move || may_write(&agent, &member);
+        if let Err(error) = send(dir, &request, &responses, may_grow).await {
             // Ignore a send failure: the client has disconnected.
             let _ = responses.send(Err(rpc::internal(error))).await;
         }
@@ -68,7 +71,7 @@ pub(super) async fn logs(
 
 /// Finds a task's instance on this node that has the highest fencing epoch, including one that has
 /// no container because it is between restarts.
-fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
+fn newest_instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
     let names = agent.machine.runtime.list();
     let names =
         names.map_err(|error| Status::internal(format!("failed to list containers: {error}")))?;
@@ -91,6 +94,11 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
 
     let id = &member.instance;
     let restart_policy = agent.node.assignment().task(id).map(|task| task.template.restart.clone());
+    let Some(restart_policy) = restart_policy else {
+        // The task is no longer assigned to this node.
+        return false;
+    };
+
     let state = agent.machine.last_state(member).ok().flatten();
     let is_running =
         state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
@@ -109,8 +117,6 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
         _ => own_exit,
     };
 
-    // The policy is `None` if the task is no longer assigned to this node.
-    let Some(restart_policy) = restart_policy else { return false };
     let is_unhealthy = task_health(&agent.machine, id).is_unhealthy();
     is_restart_pending
         || exit.is_none_or(|exit| should_restart(&restart_policy, &exit, is_unhealthy))
@@ -130,12 +136,13 @@ async fn send(
         read: None,
     };
 
+    // A task may write faster than its log is read, so the end must be fixed beforehand.
     let after = request.after;
     let (end, log) =
         spawn_limited(move || anyhow::Ok((end_position(&dir)?, LogReader::open(&dir, after)?)))
             .await??;
 
-    // A task may write faster than its log is read, so the end must be fixed beforehand.
+    // With `tail_lines`, the filter holds back the last lines until the end is reached.
     let mut log = out.catch_up(log, end).await?;
     let tail = out.selection.take_tail();
     out.send(&tail).await?;
@@ -143,10 +150,11 @@ async fn send(
     // Send this even if there were no lines, so that a following client knows that all further
     // lines are new.
     out.respond(LogsResponse { lines: Vec::new(), cursor: out.read }).await?;
+
     while request.follow && !responses.is_closed() {
         // Check before reading: if the log can't grow any more, this read gets all of it.
         let is_last_read = !spawn_limited(may_grow.clone()).await?;
-        log = out.catch_up(log, u64::MAX).await?;
+        log = out.catch_up(log, END_OF_LOG).await?;
         if is_last_read {
             break;
         }

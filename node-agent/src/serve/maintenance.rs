@@ -29,6 +29,13 @@ const WRAPPER: &str =
     r#"sh -c "$0" </dev/null >>"$1.log" 2>&1; echo $? >"$1.new" && mv "$1.new" "$1.status""#;
 const LOG_TAIL_LINES: usize = 5;
 
+/// One attempt to run a job's command.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    job: &'a str,
+    number: u64,
+}
+
 /// How a command has ended. `output` names its log, and quotes the last lines.
 #[derive(Debug, PartialEq, Eq)]
 enum CommandEnd {
@@ -83,7 +90,12 @@ pub(super) fn run_command(
     } else {
         format!("{}-command", request.started_ms)
     };
-    let end = ensure_started(&dir, (&job, request.attempt), command, machine.config.name.as_str())?;
+    let end = ensure_started(
+        &dir,
+        Attempt { job: &job, number: request.attempt },
+        command,
+        machine.config.name.as_str(),
+    )?;
 
     let outcome = match end {
         // A reboot command may be killed by the shutdown that it has started, which is no failure.
@@ -93,59 +105,36 @@ pub(super) fn run_command(
     Ok(RunCommandResponse { outcome })
 }
 
-/// Starts `command` for this attempt of `job`, unless the attempt has started before or any attempt
-/// of the job has succeeded. Returns how the command ended, or `None` while it or another command
-/// is running.
+/// Starts `command`, unless this attempt has started before or any attempt of its job has
+/// succeeded. Returns how the command ended, or `None` while it or another command is running.
 fn ensure_started(
     dir: &Path,
-    (job, attempt): (&str, u64),
+    attempt: Attempt<'_>,
     command: &str,
     node: &str,
 ) -> Result<Option<CommandEnd>> {
-    let base = dir.join(format!("{job}-{attempt}"));
-    let lock = dir.join("lock");
-    let [log, status] = ["log", "status"].map(|kind| base.with_extension(kind));
-    let lock = File::create(&lock).path_context("create", &lock)?;
+    let lock_path = dir.join("lock");
+    let lock = File::create(&lock_path).path_context("create", &lock_path)?;
     if lock.try_lock().is_err() {
         return Ok(None);
     }
 
-    let exit_code = |status: &Path| fs::read_to_string(status).ok()?.trim().parse::<u8>().ok();
-    let files = fs::read_dir(dir).path_context("list", dir)?.flatten();
-    let mut attempts =
-        files.filter(|file| file.file_name().to_string_lossy().starts_with(&format!("{job}-")));
-    if attempts.any(|file| exit_code(&file.path().with_extension("status")) == Some(0)) {
+    if has_succeeded(dir, attempt.job)? {
         return Ok(Some(CommandEnd::Succeeded));
     }
 
     // The log is created first, so it records that this attempt has started.
+    let base = dir.join(format!("{}-{}", attempt.job, attempt.number));
+    let log = base.with_extension("log");
     if !log.exists() {
         File::create(&log).and_then(|file| file.sync_all()).path_context("create", &log)?;
-        let mut shell = std::process::Command::new("sh");
-        shell.args(["-c", WRAPPER, command]).arg(base).env("DRAY_NODE", node).process_group(0);
-
-        // The shell inherits the lock as its stdin, and so holds it even if the agent restarts.
-        let mut child = shell
-            .stdin(lock)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .path_context("run", "sh")?;
-        std::thread::spawn(move || child.wait());
-
+        spawn_shell(command, &base, node, lock)?;
         return Ok(None);
     }
 
     // The attempt has started, is over, and hasn't succeeded.
-    let output = String::from_utf8_lossy(&fs::read(&log).path_context("read", &log)?).into_owned();
-    let lines: Vec<&str> = output.lines().collect();
-    let tail: String = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..]
-        .iter()
-        .flat_map(|line| ["\n| ", line])
-        .collect();
-
-    let output = format!("its output is in {}{tail}", log.display());
-    Ok(Some(match exit_code(&status) {
+    let output = describe_output(&log)?;
+    Ok(Some(match read_exit_code(&base) {
         Some(code @ 1..128) => CommandEnd::Failed { code, output },
         // A shell reports death by a signal as 128 or more. Without an exit code, the wrapper
         // itself was killed.
@@ -153,14 +142,57 @@ fn ensure_started(
     }))
 }
 
+/// Whether any attempt of `job` has exited with code 0.
+fn has_succeeded(dir: &Path, job: &str) -> Result<bool> {
+    let prefix = format!("{job}-");
+    let files = fs::read_dir(dir).path_context("list", dir)?.flatten();
+    let mut job_files =
+        files.filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
+    Ok(job_files.any(|file| read_exit_code(&file.path()) == Some(0)))
+}
+
+/// Reads the exit code of the attempt that has `path`, with any extension or none.
+fn read_exit_code(path: &Path) -> Option<u8> {
+    fs::read_to_string(path.with_extension("status")).ok()?.trim().parse().ok()
+}
+
+/// Runs `command` in the background. Its output goes to `BASE.log`, and its exit code to
+/// `BASE.status`.
+fn spawn_shell(command: &str, base: &Path, node: &str, lock: File) -> Result<()> {
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", WRAPPER, command]).arg(base).env("DRAY_NODE", node).process_group(0);
+
+    // The shell inherits the lock as its stdin, and so holds it even if the agent restarts.
+    let mut child = shell
+        .stdin(lock)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .path_context("run", "sh")?;
+    std::thread::spawn(move || child.wait());
+    Ok(())
+}
+
+/// Names a command's log, and quotes its last lines.
+fn describe_output(log: &Path) -> Result<String> {
+    let output = String::from_utf8_lossy(&fs::read(log).path_context("read", log)?).into_owned();
+    let lines: Vec<&str> = output.lines().collect();
+    let tail: String = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..]
+        .iter()
+        .flat_map(|line| ["\n| ", line])
+        .collect();
+
+    Ok(format!("its output is in {}{tail}", log.display()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn finish(dir: &Path, job: (&str, u64), command: &str) -> Outcome {
+    fn finish(dir: &Path, (job, number): (&str, u64), command: &str) -> Outcome {
         let poll = || {
             std::thread::sleep(std::time::Duration::from_millis(10));
-            ensure_started(dir, job, command, "node-1").unwrap()
+            ensure_started(dir, Attempt { job, number }, command, "node-1").unwrap()
         };
         std::iter::repeat_with(poll).take(3000).flatten().next().unwrap().into()
     }
@@ -188,7 +220,8 @@ mod tests {
         }
 
         // The third attempt times out, and the next ones begin while it runs.
-        assert_eq!(ensure_started(dir.path(), ("a", 3), &script(""), "node-1").unwrap(), None);
+        let third = Attempt { job: "a", number: 3 };
+        assert_eq!(ensure_started(dir.path(), third, &script(""), "node-1").unwrap(), None);
         for job in [("b", 1), ("a", 4)] {
             assert_eq!(finish(dir.path(), job, &script("")), Outcome::Succeeded(true));
         }

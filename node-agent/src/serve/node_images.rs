@@ -157,20 +157,17 @@ where
             // A timeout doesn't cancel the work. It only means that a progress event is due.
             let outcome = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await.ok();
             let is_last = outcome.is_some();
-            let notes = progress.take_notes().into_iter().map(Event::Note);
-            let final_event = outcome.map(|outcome| outcome.map(Event::Done).map_err(refused));
-            let events: Vec<_> = notes
-                .chain([Event::Progress(progress.snapshot())])
-                .map(Ok)
-                .chain(final_event)
-                .collect();
+
+            let mut events: Vec<Result<Event, Status>> =
+                progress.take_notes().into_iter().map(|note| Ok(Event::Note(note))).collect();
+            events.push(Ok(Event::Progress(progress.snapshot())));
+            if let Some(outcome) = outcome {
+                events.push(outcome.map(Event::Done).map_err(refused));
+            }
 
             for event in events {
-                if responses
-                    .send(event.map(|event| wire::NodeImageEvent { event: Some(event) }))
-                    .await
-                    .is_err()
-                {
+                let response = event.map(|event| wire::NodeImageEvent { event: Some(event) });
+                if responses.send(response).await.is_err() {
                     return;
                 }
             }

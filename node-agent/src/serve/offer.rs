@@ -52,7 +52,7 @@ fn offer(
     let (demand, unmet) = check_requirements(machine, &assignment.volumes, &request.needs)?;
     let VersionRange { oldest, newest } = crate::transfer::versions();
     let mut offer = OfferResponse {
-        findings: unmet.iter().map(lack).collect(),
+        findings: unmet.iter().map(unmet_finding).collect(),
         versions: Some(TransferVersions { oldest, newest }),
         stored_volume_bytes: stored_volume_bytes(machine, &assignment.volumes, &demand),
         vdso: dray_prerestore::vdso_image().unwrap_or_default().into(),
@@ -71,7 +71,9 @@ fn offer(
     let layers = demand.identity.containers.values().flat_map(|container| &container.layers);
     offer.unknown_layers = layers.filter(|layer| !local_layers.contains(layer)).copied().collect();
 
-    match demand.identity.admit_migration(why_devices_change(machine, &demand.identity)?) {
+    let device_change = why_devices_change(machine, &demand.identity)?;
+    match demand.identity.admit_migration(device_change) {
+        // The files keep their numbers.
         Ok(None) => {}
         Ok(Some(why)) => {
             let message =
@@ -129,13 +131,13 @@ fn findings(
     }
 }
 
-fn lack(lack: &UnmetRequirement) -> PreflightFinding {
-    match lack {
+fn unmet_finding(unmet: &UnmetRequirement) -> PreflightFinding {
+    match unmet {
         UnmetRequirement::Blocker(need) => {
-            PreflightFinding { message: lack.to_string(), ..blocker(need) }
+            PreflightFinding { message: unmet.to_string(), ..blocker(need) }
         }
         UnmetRequirement::WritableLayerTooLarge { .. } => {
-            finding(Severity::Blocker, "InsufficientCapacity", lack)
+            finding(Severity::Blocker, "InsufficientCapacity", unmet)
         }
     }
 }

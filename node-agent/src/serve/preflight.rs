@@ -13,7 +13,7 @@ use dray_proto::v1::PreflightFinding;
 use dray_proto::v1::Severity;
 use tonic::Status;
 
-use super::inspection::inspect;
+use super::inspection::{Inspection, inspect};
 use super::{cost, offer};
 use crate::probe::ProbeLocks;
 use crate::rpc;
@@ -28,7 +28,7 @@ pub(super) async fn preflight(
     let task: TaskId = request.task.parse().map_err(rpc::invalid_argument)?;
     let target: NodeName = request.target.parse().map_err(rpc::invalid_argument)?;
     let params: MigrationParams = from_json(&request.params, "params")?;
-    let id = InstanceId { task: task.clone(), epoch: Epoch(request.epoch) };
+    let id = InstanceId { task, epoch: Epoch(request.epoch) };
 
     let machine = &source.machine;
     // Hold the probe lock, or the inspection would find an exec probe's process in the container.
@@ -41,11 +41,38 @@ pub(super) async fn preflight(
 
     let inspection =
         inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
-    // Collect the findings: first this node's, then the target's.
-    let counts = &inspection.report.counts;
-    let long_freeze =
-        source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
-    let lowered_limit = source.check_lowered_limits(&id).map_err(rpc::internal)?;
+
+    let mut findings = source_findings(source, &id, &inspection, params)?;
+    let (target_findings, bytes_on_target) =
+        offer::query_target(machine, &target, &request.target_address, &inspection).await;
+    findings.extend(target_findings);
+    if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
+        // Bring the task's next periodic preflight check forward.
+        source.rechecks.put(&id, ());
+    }
+
+    if params.is_postcopy() {
+        findings.push(postcopy_warning(params));
+    }
+
+    let files_bytes = inspection.demand.needs.disk_bytes.saturating_sub(bytes_on_target);
+    let inputs = estimate_inputs(source, &id.task, &target, &inspection, params);
+    let mut estimate = cost::estimate(&inspection.report, files_bytes, &inputs);
+    estimate.engine_reason = inspection.unsupported.unwrap_or_default();
+
+    Ok(PreflightResponse { findings, estimate: Some(estimate) })
+}
+
+/// Returns the blockers and warnings that this node finds without asking the target.
+fn source_findings(
+    source: &MigrationSource,
+    id: &InstanceId,
+    inspection: &Inspection,
+    params: MigrationParams,
+) -> Result<Vec<PreflightFinding>, Status> {
+    let limit_ms = params.predicted_freeze_limit_ms();
+    let long_freeze = source.history.check_freeze(&id.task, &inspection.report.counts, limit_ms);
+    let lowered_limit = source.check_lowered_limits(id).map_err(rpc::internal)?;
 
     let mut findings: Vec<PreflightFinding> = inspection
         .blockers
@@ -61,32 +88,23 @@ pub(super) async fn preflight(
     {
         findings.push(offer::finding(Severity::Blocker, "Engine", format!("{cause}: {USE_AUTO}")));
     }
+    Ok(findings)
+}
 
-    let (target_findings, bytes_on_target) =
-        offer::query_target(machine, &target, &request.target_address, &inspection).await;
-    findings.extend(target_findings);
-    if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
-        // Bring the task's next periodic preflight check forward.
-        source.rechecks.put(&id, ());
-    }
-
-    if params.is_postcopy() {
-        findings.push(postcopy_warning(params));
-    }
-
-    // Estimate the cost.
+/// Gathers what this node's earlier migrations and its settings say about a migration's cost.
+fn estimate_inputs(
+    source: &MigrationSource,
+    task: &TaskId,
+    target: &NodeName,
+    inspection: &Inspection,
+    params: MigrationParams,
+) -> cost::EstimateInputs {
     let known = PastCosts {
-        bandwidth: source.history.bandwidth(&target),
-        fixed: source.history.freeze_time(&task, inspection.engine, counts),
+        bandwidth: source.history.bandwidth(target),
+        fixed: source.history.freeze_time(task, inspection.engine, &inspection.report.counts),
     };
-    let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
-    let inputs = cost::EstimateInputs { params, engine: inspection.engine, known, node_limit };
-
-    let files_bytes = inspection.demand.needs.disk_bytes.saturating_sub(bytes_on_target);
-    let mut estimate = cost::estimate(&inspection.report, files_bytes, &inputs);
-    estimate.engine_reason = inspection.unsupported.unwrap_or_default();
-
-    Ok(PreflightResponse { findings, estimate: Some(estimate) })
+    let node_limit = source.machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
+    cost::EstimateInputs { params, engine: inspection.engine, known, node_limit }
 }
 
 fn finding(blocker: &Blocker) -> PreflightFinding {

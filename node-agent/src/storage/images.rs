@@ -55,6 +55,14 @@ struct SharedFetch {
     progress: ProgressTracker,
 }
 
+/// The outcome of one pass over the unused images.
+#[derive(Default)]
+struct Removal {
+    has_removed_any: bool,
+    /// Whether an image remains, because it was spared or its removal failed.
+    needs_retry: bool,
+}
+
 /// Triggers garbage collection of the container image store when dropped.
 struct GcGuard(Arc<Notify>);
 
@@ -113,39 +121,19 @@ pub(crate) async fn run_reconciler(images: Images) {
     let mut needs_gc = true;
     loop {
         let assigned: Vec<_> = assignment.borrow_and_update().images.values().cloned().collect();
-        let (surplus, wanted): (Vec<_>, Vec<_>) =
+        let (unused, wanted): (Vec<_>, Vec<_>) =
             assigned.into_iter().partition(|image| image.unused);
-        let mut needs_retry = false;
-        // An import no longer needs protection from removal once it is assigned to this node.
-        let wanted_names: BTreeSet<_> =
-            wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
-        images.pending_imports.prune(|image| wanted_names.contains(image));
+        release_assigned_imports(&images, &wanted);
 
-        for image in wanted.into_iter().filter(|image| !is_listed(&images, image)) {
-            if let Err(error) = ensure(&images, &image).await {
-                tracing::warn!(image = image.reference, "failed to fetch image: {error:#}");
-                needs_retry = true;
-                needs_gc = true;
-            }
-        }
+        let has_fetched_all = fetch_missing(&images, &wanted).await;
+        let removal = remove_unused(&images, &unused).await;
 
-        // Fetching takes time, so check that each image is still unused. One that has just been
-        // imported again is spared for now.
-        for image in surplus.iter().filter(|image| is_surplus(&images, image)) {
-            if images.pending_imports.all().contains(&image.reference) {
-                needs_retry = true;
-            } else if let Err(error) = untag(&images, image).await {
-                tracing::warn!(image = image.reference, "failed to remove image: {error:#}");
-                needs_retry = true;
-            } else {
-                needs_gc = true;
-            }
+        // A failed fetch and a removed name both may leave files that no image references.
+        if needs_gc || !has_fetched_all || removal.has_removed_any {
+            let is_collected = collect_garbage(&images).await;
+            needs_gc = !is_collected;
         }
-
-        if needs_gc {
-            needs_gc = !collect_garbage(&images).await;
-            needs_retry |= needs_gc;
-        }
+        let needs_retry = !has_fetched_all || removal.needs_retry || needs_gc;
 
         tokio::select! {
             // Cancel-safe: an assignment change stays pending if the retry delay fires first.
@@ -158,6 +146,54 @@ pub(crate) async fn run_reconciler(images: Images) {
             }
         }
     }
+}
+
+/// Ends the protection from removal of the imports that are now assigned to this node.
+fn release_assigned_imports(images: &Images, wanted: &[ImageAssignment]) {
+    let wanted_names: BTreeSet<_> =
+        wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
+    images.pending_imports.prune(|image| wanted_names.contains(image));
+}
+
+/// Fetches those of the `wanted` images that this node lacks. Returns whether all fetches have
+/// succeeded.
+async fn fetch_missing(images: &Images, wanted: &[ImageAssignment]) -> bool {
+    let mut has_fetched_all = true;
+    for image in wanted {
+        if is_listed(images, image) {
+            continue;
+        }
+        if let Err(error) = ensure_local(images, image).await {
+            tracing::warn!(image = image.reference, "failed to fetch image: {error:#}");
+            has_fetched_all = false;
+        }
+    }
+    has_fetched_all
+}
+
+/// Removes the names of the `unused` images. Their files are left to the garbage collection.
+async fn remove_unused(images: &Images, unused: &[ImageAssignment]) -> Removal {
+    let mut removal = Removal::default();
+    for image in unused {
+        // The assignment may have changed during the fetches.
+        if !is_still_unused(images, image) {
+            continue;
+        }
+        // An image that has just been imported again is spared for now.
+        if images.pending_imports.all().contains(&image.reference) {
+            removal.needs_retry = true;
+            continue;
+        }
+
+        match untag(images, image).await {
+            Ok(()) => removal.has_removed_any = true,
+            Err(error) => {
+                tracing::warn!(image = image.reference, "failed to remove image: {error:#}");
+                removal.needs_retry = true;
+            }
+        }
+    }
+    removal
 }
 
 /// Lists the container images on this node and publishes the list, so that it is reported to the
@@ -197,7 +233,7 @@ pub(crate) async fn layers(
              again with `clusterctl image import FILE --name {name}`"
         )
     })?;
-    let digest = ensure(images, image).await?;
+    let digest = ensure_local(images, image).await?;
 
     let name = image.reference.clone();
     let unpack = move |machine: &Machine| {
@@ -223,7 +259,7 @@ fn report_missing(images: &Images, reference: &ImageReference, digest: &Digest) 
 }
 
 /// Fetches a container image from another node, unless this node already has it.
-async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
+async fn ensure_local(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     let reference: ImageReference = image.reference.parse()?;
     let digest: Digest = image.digest.parse()?;
     if is_present(images, &reference, &digest).await? {
@@ -247,14 +283,8 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
 
     let mut failures = Vec::new();
     for holder in image.holders.iter().filter(|holder| **holder != images.machine.config.listen) {
-        match peers::fetch(
-            images,
-            &holder.to_string(),
-            &reference.pinned(&digest),
-            &fetching.progress,
-        )
-        .await
-        {
+        let pinned = reference.pinned(&digest);
+        match peers::fetch(images, &holder.to_string(), &pinned, &fetching.progress).await {
             Ok(()) => {
                 tracing::info!(image = %reference, %holder, "fetched image");
                 refresh(images).await;
@@ -299,7 +329,7 @@ fn is_listed(images: &Images, image: &ImageAssignment) -> bool {
 }
 
 /// Whether the node's current assignment (desired state) still marks the container image as unused.
-fn is_surplus(images: &Images, image: &ImageAssignment) -> bool {
+fn is_still_unused(images: &Images, image: &ImageAssignment) -> bool {
     images.node.assignment().images.get(&image.reference).is_some_and(|image| image.unused)
 }
 

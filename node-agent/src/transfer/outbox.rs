@@ -256,17 +256,14 @@ fn spawn_encoder(
 ) -> (mpsc::Sender<OutboxItem>, impl Stream<Item = MigrateRequest> + use<>) {
     let (items, queue) = mpsc::channel(ENCODER_QUEUE_CAPACITY);
     let (messages, stream) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    // Memory pages and archives each adapt their own copy of the compression state.
-    let memory = compression.clone();
-    let archives = compression;
-    let counters = sent.clone();
 
     let encoder = Encoder {
         messages,
-        counters,
+        counters: sent.clone(),
         bytes: 0,
-        memory,
-        archives,
+        // Memory pages and archives each adapt their own copy of the compression state.
+        memory: compression.clone(),
+        archives: compression,
         window: BandwidthWindow::start(),
     };
     tokio::task::spawn_blocking(move || encoder.run(queue));

@@ -90,22 +90,25 @@ impl Serialize for Typed<'_> {
             Value::String(text) => text.serialize(to),
             Value::Bytes(bytes) => BASE64.encode(bytes).serialize(to),
             Value::EnumNumber(number) => {
-                let known =
-                    self.field.kind().as_enum().and_then(|values| values.get_value(*number));
-                known.map_or_else(|| "unknown".into(), |value| value_name(&value)).serialize(to)
+                let kind = self.field.kind();
+                match kind.as_enum().and_then(|values| values.get_value(*number)) {
+                    Some(value) => value_name(&value).serialize(to),
+                    None => "unknown".serialize(to),
+                }
             }
             Value::Message(message) => write_message(message, self.is_for_people, to),
             Value::List(items) => {
                 to.collect_seq(items.iter().map(|value| Typed { value, ..*self }))
             }
             Value::Map(entries) => {
-                let sorted: BTreeMap<_, _> =
-                    entries.iter().map(|(key, value)| (key.as_str(), value)).collect();
-                to.collect_map(
-                    sorted
-                        .into_iter()
-                        .map(|(key, value)| (key.unwrap_or_default(), Typed { value, ..*self })),
-                )
+                // The API's maps all have string keys.
+                let sorted: BTreeMap<_, _> = entries
+                    .iter()
+                    .map(|(key, value)| {
+                        (key.as_str().unwrap_or_default(), Typed { value, ..*self })
+                    })
+                    .collect();
+                to.collect_map(sorted)
             }
         }
     }
@@ -129,24 +132,27 @@ fn write_message<S: Serializer>(
     }
 
     // A `StringList` only wraps a list, and is written as that list.
-    if let Some(field) =
-        descriptor.fields().next().filter(|_| descriptor.full_name() == STRING_LIST)
+    if descriptor.full_name() == STRING_LIST
+        && let Some(field) = descriptor.fields().next()
     {
         return Typed { value: &message.get_field(&field), field: &field, is_for_people }
             .serialize(to);
     }
 
-    let is_in_manifest = descriptor.parent_file().name() == "dray/v1/manifest.proto";
     let mut map = to.serialize_map(None)?;
     if is_object(&descriptor) {
         map.serialize_entry("apiVersion", API_VERSION)?;
         map.serialize_entry("kind", descriptor.name())?;
     }
 
-    for field in descriptor
-        .fields()
-        .filter(|field| message.has_field(field) || (!is_in_manifest && shows_default(field)))
-    {
+    // The messages of a manifest show only what is set. Others also show some default values.
+    let is_in_manifest = descriptor.parent_file().name() == "dray/v1/manifest.proto";
+    for field in descriptor.fields() {
+        let is_shown = message.has_field(&field) || (!is_in_manifest && shows_default(&field));
+        if !is_shown {
+            continue;
+        }
+
         let value = message.get_field(&field);
         map.serialize_entry(
             field.json_name(),

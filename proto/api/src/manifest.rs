@@ -130,12 +130,15 @@ fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
     let mut problems = check_header(&mut tree);
     let kind = tree.text_at("kind").ok().flatten().unwrap_or_default();
     let definition = match read_definition(kind, &tree) {
-        Ok(definition) if problems.is_empty() => definition,
-        read => {
-            problems.extend(read.err().unwrap_or_default());
+        Ok(definition) => definition,
+        Err(field_problems) => {
+            problems.extend(field_problems);
             return Err(problems);
         }
     };
+    if !problems.is_empty() {
+        return Err(problems);
+    }
 
     if let Err(invalid) = check(definition.clone()) {
         for Violation { field, problem } in invalid.violations {
@@ -196,43 +199,53 @@ pub fn qualify(
         Definition::Namespace(_) | Definition::User(_) | Definition::IpPool(_)
     );
     let wire::Metadata { name, namespace: in_metadata, .. } = metadata_mut(definition);
-    let refuse = |problem: String| Err(ValidationError::field("metadata.namespace", problem));
 
     if is_cluster_wide {
-        return if in_metadata.is_empty() {
-            Ok(())
-        } else {
-            refuse("objects of this kind are in no namespace; remove it".into())
-        };
+        if !in_metadata.is_empty() {
+            let problem = "objects of this kind are in no namespace; remove it";
+            return Err(ValidationError::field("metadata.namespace", problem));
+        }
+        return Ok(());
     }
 
-    // A namespace can be specified in three places: after the dot in the name, in
-    // `metadata.namespace`, and by the caller. All that are set must agree.
+    let chosen = choose_namespace(name, in_metadata, namespace)?;
+    *name = namespace::qualify(name, &chosen);
+    *in_metadata = if chosen == namespace::DEFAULT { String::new() } else { chosen };
+    Ok(())
+}
+
+/// Returns an object's namespace. It can be specified in three places: after the dot in `name`, in
+/// `metadata.namespace`, and by the caller. All that are set must agree.
+fn choose_namespace(
+    name: &str,
+    in_metadata: &str,
+    from_caller: Option<&str>,
+) -> Result<String, ValidationError> {
     let in_name = name.split_once('.').map(|(_, suffix)| suffix);
-    let candidates =
-        [in_name, Some(in_metadata.as_str()).filter(|text| !text.is_empty()), namespace];
-    let chosen = candidates.into_iter().flatten().next().unwrap_or(namespace::DEFAULT).to_owned();
-    if let Some(other) = candidates.into_iter().flatten().find(|other| *other != chosen) {
+    let in_metadata = if in_metadata.is_empty() { None } else { Some(in_metadata) };
+    let chosen = in_name.or(in_metadata).or(from_caller).unwrap_or(namespace::DEFAULT);
+
+    let mut specified = [in_metadata, from_caller].into_iter().flatten();
+    if let Some(other) = specified.find(|other| *other != chosen) {
         let hint = if in_name.is_some() {
             format!("; to move it, remove \".{chosen}\" from metadata.name")
         } else {
             String::new()
         };
-        return refuse(format!(
+        let problem = format!(
             "the object is in the namespace {chosen:?}, but {other:?} was specified too{hint}"
-        ));
+        );
+        return Err(ValidationError::field("metadata.namespace", problem));
     }
 
-    if !is_label(&chosen) {
+    if !is_label(chosen) {
         let field = if in_name.is_some() { "metadata.name" } else { "metadata.namespace" };
         let problem =
             format!("invalid namespace {chosen:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
         return Err(ValidationError::field(field, problem));
     }
 
-    *name = namespace::qualify(name, &chosen);
-    *in_metadata = if chosen == namespace::DEFAULT { String::new() } else { chosen };
-    Ok(())
+    Ok(chosen.to_owned())
 }
 
 /// Validates the definition of an object, as far as that needs no cluster.
@@ -269,13 +282,12 @@ fn check_object(definition: Definition) -> Result<ObjectDefinition, ValidationEr
 /// Returns a violation for each invalid field.
 pub fn check_workload(workload: wire::Workload) -> Result<CheckedWorkload, ValidationError> {
     let wire::Metadata { name, labels, .. } = workload.metadata.unwrap_or_default();
-    let spec =
-        spec::read(workload.spec.ok_or_else(|| ValidationError::field("spec", "is required"))?)?;
-    let mut spec = spec.in_namespace(namespace::of(&name));
-    for container in
-        spec.template.containers.iter_mut().filter(|container| container.name.is_empty())
-    {
-        container.name = namespace::short(&name);
+    let spec = workload.spec.ok_or_else(|| ValidationError::field("spec", "is required"))?;
+    let mut spec = spec::read(spec)?.in_namespace(namespace::of(&name));
+    for container in &mut spec.template.containers {
+        if container.name.is_empty() {
+            container.name = namespace::short(&name);
+        }
     }
 
     let violations = [violations(&name, &labels, &spec), schedule_violations(&spec)].concat();

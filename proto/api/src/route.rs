@@ -169,31 +169,49 @@ impl Route {
     /// Builds the route for one `(http)` option of `call`, such as `GET /v1/tasks/{name}`.
     fn new(option: &str, call: MethodDescriptor) -> Route {
         let (verb, path) = option.split_once(' ').unwrap_or_default();
-        let start = call.input().get_field_by_name(START).filter(|_| call.is_client_streaming());
-        let message = start.and_then(|start| nested(&start)).unwrap_or_else(|| call.input());
-        let parameter = split(path).map(|(_, name, _)| Parameter {
+
+        // A client's stream has the request's fields in the `start` of its first message.
+        let message = match call.input().get_field_by_name(START).as_ref().and_then(nested) {
+            Some(start) if call.is_client_streaming() => start,
+            _ => call.input(),
+        };
+        // `{name*}` may span several segments of the path.
+        let parameter = split(path).map(|(_prefix, name, _suffix)| Parameter {
             field: json_path(&message, name.trim_end_matches('*')),
             has_slashes: name.ends_with('*'),
         });
 
-        let input = match body_of(&call.input()) {
-            _ if call.is_client_streaming() && verb == "GET" => Input::WebSocket,
+        let input = Route::input_of(verb, &call);
+        let output = Route::output_of(&input, &call);
+        Route { verb: verb.into(), path: path.into(), call, message, parameter, input, output }
+    }
+
+    fn input_of(verb: &str, call: &MethodDescriptor) -> Input {
+        if call.is_client_streaming() && verb == "GET" {
+            return Input::WebSocket;
+        }
+
+        match body_of(&call.input()) {
             Some(field) if call.is_client_streaming() => Input::Upload(field),
             Some(field) if field.kind() == Kind::String => Input::Text(field),
             Some(field) => Input::Message(field),
             None if matches!(verb, "GET" | "DELETE") => Input::Query,
             None => Input::Fields,
-        };
+        }
+    }
 
-        let output = match (call.is_client_streaming(), call.is_server_streaming()) {
-            _ if input == Input::WebSocket => Output::WebSocket,
-            (_, false) => Output::Json,
-            (false, true) if body_of(&call.output()).is_some() => Output::Download,
-            // A call in which the client streams too, such as `Exec`, is never a download: a
-            // command's output alone wouldn't say whether the command has failed.
-            (_, true) => Output::Lines,
-        };
-        Route { verb: verb.into(), path: path.into(), call, message, parameter, input, output }
+    fn output_of(input: &Input, call: &MethodDescriptor) -> Output {
+        if *input == Input::WebSocket {
+            return Output::WebSocket;
+        }
+        if !call.is_server_streaming() {
+            return Output::Json;
+        }
+
+        // A call in which the client streams too, such as `Exec`, is never a download: a command's
+        // output alone wouldn't say whether the command has failed.
+        let is_download = !call.is_client_streaming() && body_of(&call.output()).is_some();
+        if is_download { Output::Download } else { Output::Lines }
     }
 
     /// Returns the fields that the query string can set, with their names there, such as

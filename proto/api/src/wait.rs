@@ -45,39 +45,38 @@ pub fn last_release(workload: &wire::Workload) -> u64 {
 
 /// Decides whether one revision of a workload is ready. Unlike the condition `Ready`, this fails
 /// once another revision has replaced it.
-pub fn release(workload: &wire::Workload, revision: u64) -> Verdict {
+pub fn judge_revision(workload: &wire::Workload, revision: u64) -> Verdict {
     let (Some(status), Some(ready)) = (&workload.status, workload.condition(READY)) else {
         return Verdict::Pending("has no status yet".into());
     };
 
     let current = status.revision;
-    if current <= revision {
-        return if current == revision {
-            ready.into()
-        } else {
-            Verdict::Pending(format!("waiting for revision {revision}"))
-        };
+    if current == revision {
+        return ready.into();
+    }
+    if current < revision {
+        return Verdict::Pending(format!("waiting for revision {revision}"));
     }
 
     // A later revision has replaced this one. A job's run has its revision's number, and if it has
     // ended, its result counts.
     let run = status.runs.iter().find(|run| run.number == revision && run.ended_at.is_some());
-    let rollout_failure = status
-        .revisions
-        .iter()
-        .find(|known| known.number == revision)
-        .and_then(|known| known.failure.as_ref());
+    if let Some(run) = run {
+        return match &run.failure {
+            None => Verdict::Met(format!("run {revision} succeeded")),
+            Some(failure) => {
+                Verdict::Failed(format!("run {revision} failed\n{}", describe(failure)))
+            }
+        };
+    }
 
-    match (run.map(|run| &run.failure), rollout_failure) {
-        (Some(None), _) => Verdict::Met(format!("run {revision} succeeded")),
-        (Some(Some(failure)), _) => {
-            Verdict::Failed(format!("run {revision} failed\n{}", describe(failure)))
-        }
-        (None, Some(failure)) => Verdict::Failed(format!(
+    let replaced = status.revisions.iter().find(|known| known.number == revision);
+    match replaced.and_then(|replaced| replaced.failure.as_ref()) {
+        Some(failure) => Verdict::Failed(format!(
             "revision {revision} failed; replaced by revision {current}\n{}",
             describe(failure)
         )),
-        (None, None) => Verdict::Failed(format!(
+        None => Verdict::Failed(format!(
             "revision {revision} was superseded by revision {current} during its rollout"
         )),
     }
@@ -128,12 +127,11 @@ mod tests {
         assert_eq!(last_release(&workload), 2);
 
         let failed = "revision 2 failed; replaced by revision 3\ntask/web-0: exited\n  | oops";
-        assert_eq!(release(&workload, 2), Verdict::Failed(failed.into()));
-        assert!(
-            matches!(release(&workload, 1), Verdict::Failed(why) if why.contains("superseded"))
-        );
-        assert!(matches!(release(&workload, 3), Verdict::Met(_)));
+        assert_eq!(judge_revision(&workload, 2), Verdict::Failed(failed.into()));
+        let verdict = judge_revision(&workload, 1);
+        assert!(matches!(verdict, Verdict::Failed(why) if why.contains("superseded")));
+        assert!(matches!(judge_revision(&workload, 3), Verdict::Met(_)));
 
-        assert!(matches!(release(&workload, 4), Verdict::Pending(_)));
+        assert!(matches!(judge_revision(&workload, 4), Verdict::Pending(_)));
     }
 }

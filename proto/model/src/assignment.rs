@@ -364,9 +364,11 @@ impl Assignment {
         apply_map(&mut self.checkpoints, diff.checkpoints);
         apply_map(&mut self.volumes, diff.volumes);
         apply_map(&mut self.workloads, diff.workloads);
-        // A diff leaves out the node's settings and the schedulers if they are unchanged.
-        self.node = diff.node.or(self.node.take());
 
+        // A diff leaves out the node's settings and the schedulers if they are unchanged.
+        if diff.node.is_some() {
+            self.node = diff.node;
+        }
         if !diff.schedulers.is_empty() {
             self.schedulers = diff.schedulers;
         }

@@ -112,15 +112,13 @@ impl ObjectDefinition {
         Violations::collect("", |found| {
             check_size(found, &self.labels, &self.spec);
             check_labels(&mut found.within("metadata.labels"), &self.labels);
-            // The kinds that are in no namespace have their own rules for names, and return early.
+            // Each kind has its own rules for its spec and for its name.
             match &self.spec {
                 ObjectSpec::Namespace(spec) => {
                     check_namespace_spec(&mut found.within("spec"), spec);
-                    return check_namespace(&mut found.within("metadata"), name);
+                    check_namespace(&mut found.within("metadata"), name);
                 }
-                ObjectSpec::User(_) => {
-                    return user::check_name(&mut found.within("metadata"), name);
-                }
+                ObjectSpec::User(_) => user::check_name(&mut found.within("metadata"), name),
                 ObjectSpec::IpPool(spec) => {
                     spec.check(&mut found.within("spec"));
                     found.check(
@@ -128,14 +126,16 @@ impl ObjectDefinition {
                         "metadata.name",
                         "`floatingIP: auto` means any pool; choose another name",
                     );
-                    return found.within("metadata").check_name(name);
+                    found.within("metadata").check_name(name);
                 }
-                ObjectSpec::BackupSchedule(spec) => spec.check(&mut found.within("spec")),
+                ObjectSpec::BackupSchedule(spec) => {
+                    spec.check(&mut found.within("spec"));
+                    let problem = format!(
+                        "invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'"
+                    );
+                    found.check(is_full_name(name), "metadata.name", problem);
+                }
             }
-
-            let problem =
-                format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
-            found.check(is_full_name(name), "metadata.name", problem);
         })
     }
 

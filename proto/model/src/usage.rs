@@ -210,19 +210,9 @@ impl UsageHistory {
     /// Records the task's usage since the last sample. `is_saturated` says whether the node's CPUs
     /// are fully used ([`NodeUsage::is_saturated`]).
     pub fn record(&mut self, usage: TaskUsage, is_saturated: bool, now_ms: u64) {
-        // The history records demand. A task that waits for a saturated node's CPUs wants more than
-        // it gets, unless its own limit holds it back. If its CPU pressure is unknown, assume that
-        // it waits.
-        let waits_for_cpu =
-            usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
-        let factor = if is_saturated && waits_for_cpu && !usage.is_at_limit {
-            UNMET_DEMAND_FACTOR
-        } else {
-            1.0
-        };
-        let cores = factor * usage.cpu_millis as f32 / 1000.0;
-        fill(&mut self.fine, FINE_SLOT_MS, self.at_ms..now_ms, cores);
-        fill(&mut self.coarse, COARSE_SLOT_MS, self.at_ms..now_ms, cores);
+        let cores = demanded_cores(&usage, is_saturated);
+        record_in_buckets(&mut self.fine, FINE_SLOT_MS, self.at_ms..now_ms, cores);
+        record_in_buckets(&mut self.coarse, COARSE_SLOT_MS, self.at_ms..now_ms, cores);
 
         let elapsed_ms = now_ms.saturating_sub(self.at_ms);
         // Zero means that there is no earlier measurement to compare with. The growth is taken over
@@ -232,9 +222,8 @@ impl UsageHistory {
             self.growth_bytes_per_s = grown.saturating_mul(1000) / elapsed_ms.max(1000);
         }
 
-        if usage.working_set_bytes >= self.peak_bytes
-            || now_ms.saturating_sub(self.peak_at_ms) > HISTORY_MS
-        {
+        let has_peak_expired = now_ms.saturating_sub(self.peak_at_ms) > HISTORY_MS;
+        if usage.working_set_bytes >= self.peak_bytes || has_peak_expired {
             self.peak_bytes = usage.working_set_bytes;
             self.peak_at_ms = now_ms;
         }
@@ -262,7 +251,8 @@ impl UsageHistory {
     /// Mean CPU demand in the half minute before the last sample (`nth` = 0), or in the half minute
     /// before that (`nth` = 1).
     fn half_minute(&self, nth: usize) -> f32 {
-        // The remainder of the current bucket is filled in from the previous bucket; see `fill`.
+        // The remainder of the current bucket is filled in from the previous bucket; see
+        // `record_in_buckets`.
         let ahead =
             (self.at_ms.next_multiple_of(FINE_SLOT_MS) - self.at_ms) as f32 / FINE_SLOT_MS as f32;
         let slots = &self.fine[3 * nth..];
@@ -301,10 +291,21 @@ fn mean(values: &[f32]) -> f32 {
     values.iter().sum::<f32>() / values.len() as f32
 }
 
+/// Estimates how many cores a task wants. One that waits for a saturated node's CPUs wants more
+/// than it gets, unless its own limit holds it back.
+fn demanded_cores(usage: &TaskUsage, is_saturated: bool) -> f32 {
+    // If the task's CPU pressure is unknown, assume that it waits.
+    let waits_for_cpu =
+        usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
+    let factor =
+        if is_saturated && waits_for_cpu && !usage.is_at_limit { UNMET_DEMAND_FACTOR } else { 1.0 };
+    factor * usage.cpu_millis as f32 / 1000.0
+}
+
 /// Records `value` in the time buckets of a usage history that `period` covers. A new bucket starts
 /// as a copy of the previous one, and holds the exact mean once it is complete. A short spike
 /// therefore weighs the same at the start of a bucket as at its end.
-fn fill(slots: &mut [f32], slot_ms: u64, period: std::ops::Range<u64>, value: f32) {
+fn record_in_buckets(slots: &mut [f32], slot_ms: u64, period: std::ops::Range<u64>, value: f32) {
     let mut at_ms = period.start.max(period.end.saturating_sub(slot_ms * (slots.len() as u64 + 1)));
     while at_ms < period.end {
         if at_ms.is_multiple_of(slot_ms) {

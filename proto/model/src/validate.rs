@@ -171,7 +171,7 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
 
         let problem = format_args!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas);
         found.check(spec.replicas <= REPLICAS_MAX, "spec.replicas", problem);
-        check_policy(&mut found.within("spec.migration"), &spec.migration);
+        check_migration_policy(&mut found.within("spec.migration"), &spec.migration);
 
         if let Some(policy) = spec.checkpoint {
             found.check_duration("spec.checkpoint.interval", policy.interval, SECOND..=30 * DAY);
@@ -253,10 +253,10 @@ fn check_update(found: &mut Violations<'_>, policy: UpdatePolicy) {
 
 /// Validates a migration policy. `prefix` is prepended to the field names.
 pub fn policy_violations(prefix: &str, policy: &MigrationPolicy) -> Vec<Violation> {
-    Violations::collect(prefix, |found| check_policy(found, policy))
+    Violations::collect(prefix, |found| check_migration_policy(found, policy))
 }
 
-fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
+fn check_migration_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
     let time_limit = policy.timeout.unwrap_or(MigrationPolicy::STALL_TIMEOUT);
     found.check_duration("timeout", time_limit, SECOND..=DAY);
     found.check_duration("downtimeBudget", policy.downtime_budget, Duration::from_millis(1)..=HOUR);
@@ -315,18 +315,7 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
         found.add("image", format_args!("invalid image reference {image:?}: {problem}"));
     }
 
-    for (field, texts) in [("command", &container.command), ("args", &container.args)] {
-        for (i, text) in texts.iter().enumerate() {
-            found.check(!text.contains('\0'), format_args!("{field}[{i}]"), "contains a NUL byte");
-        }
-    }
-
-    found.check(
-        !container.command.first().is_some_and(String::is_empty),
-        "command[0]",
-        "must not be empty",
-    );
-
+    check_command_line(found, container);
     check_env(found, container);
     check_ports(found, container);
     if let Some(dir) = &container.working_dir {
@@ -335,15 +324,7 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
     }
 
     if let Some(name) = &container.hostname {
-        let is_valid = name.len() <= 63
-            && name.split('.').all(|part| !part.is_empty() && part.bytes().all(is_label_byte));
-        found.check(
-            is_valid,
-            "hostname",
-            format_args!(
-                "invalid host name {name:?}: use up to 63 letters, digits, '-', '_' and '.'"
-            ),
-        );
+        check_hostname(found, name);
     }
 
     check_resources(&mut found.within("resources"), container);
@@ -358,8 +339,27 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
     check_host_paths(found, container);
     health::check_health(found, container);
     sandbox::check_sandbox(found, container);
-
     secrets::check_sources(found, container);
+}
+
+fn check_command_line(found: &mut Violations<'_>, container: &Container) {
+    for (field, texts) in [("command", &container.command), ("args", &container.args)] {
+        for (i, text) in texts.iter().enumerate() {
+            found.check(!text.contains('\0'), format_args!("{field}[{i}]"), "contains a NUL byte");
+        }
+    }
+
+    if let Some(executable) = container.command.first() {
+        found.check(!executable.is_empty(), "command[0]", "must not be empty");
+    }
+}
+
+fn check_hostname(found: &mut Violations<'_>, name: &str) {
+    let is_valid = name.len() <= 63
+        && name.split('.').all(|part| !part.is_empty() && part.bytes().all(is_label_byte));
+    let problem =
+        format_args!("invalid host name {name:?}: use up to 63 letters, digits, '-', '_' and '.'");
+    found.check(is_valid, "hostname", problem);
 }
 
 /// Valid range of a volume's size. An ext4 file system needs space for its own metadata.
@@ -468,16 +468,14 @@ fn check_ports(found: &mut Violations<'_>, container: &Container) {
     let mut published = BTreeSet::new();
     for (i, port) in container.ports.iter().enumerate() {
         let mut found = found.within(format_args!("ports[{i}]"));
-        let numbers =
-            [("port", Some(port.port), &mut listening), ("publish", port.publish, &mut published)];
-        for (field, number, seen) in numbers {
-            let Some(number) = number else { continue };
-            found.check(number > 0, field, "must be between 1 and 65535");
-            found.check(
-                seen.insert((number, port.protocol)),
-                field,
-                format_args!("{number} is listed twice"),
-            );
+        found.check(port.port > 0, "port", "must be between 1 and 65535");
+        let is_new = listening.insert((port.port, port.protocol));
+        found.check(is_new, "port", format_args!("{} is listed twice", port.port));
+
+        if let Some(number) = port.publish {
+            found.check(number > 0, "publish", "must be between 1 and 65535");
+            let is_new = published.insert((number, port.protocol));
+            found.check(is_new, "publish", format_args!("{number} is listed twice"));
         }
 
         if !port.name.is_empty() {

@@ -110,25 +110,27 @@ impl Workload {
 
     /// The number of slots that the workload may fill without another change by a user.
     pub fn most_slots(&self) -> u32 {
+        if self.deleting {
+            return 0;
+        }
+
         let spec = &self.spec;
         match spec.kind {
-            _ if self.deleting => 0,
             WorkloadKind::Service => {
                 // Zero replicas disable autoscaling.
-                let autoscaled = spec
-                    .autoscaling
-                    .filter(|_| spec.replicas > 0)
-                    .map_or(0, |policy| policy.max_replicas);
-                let replicas = spec.replicas.max(autoscaled);
+                let replicas = match spec.autoscaling {
+                    Some(policy) if spec.replicas > 0 => spec.replicas.max(policy.max_replicas),
+                    Some(_) | None => spec.replicas,
+                };
 
                 // A start-first update runs extra (surge) tasks. Count those of a future update or
                 // of the current one, whichever has more.
-                let surge = if spec.update.order == UpdateOrder::StartFirst {
-                    spec.update.parallelism
+                let future_surge = if spec.update.order == UpdateOrder::StartFirst {
+                    spec.update.parallelism.min(replicas)
                 } else {
                     0
                 };
-                replicas + surge.min(replicas).max(self.surge())
+                replicas + future_surge.max(self.surge())
             }
             WorkloadKind::Daemon | WorkloadKind::Job => self.wanted(),
             // A cron job needs no user to start its next run, so it counts even between runs.

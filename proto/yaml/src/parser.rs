@@ -128,7 +128,8 @@ impl Builder {
             }
             Event::SequenceStart(..) => (Value::List(Vec::new()), 0, 0),
             Event::MappingStart(..) => (Value::Map(Vec::new()), 0, 0),
-            Event::SequenceEnd | Event::MappingEnd => return self.close(),
+            Event::SequenceEnd | Event::MappingEnd => return self.close_value(),
+            // The other events only delimit documents and the stream.
             _ => return Ok(()),
         };
 
@@ -150,17 +151,21 @@ impl Builder {
             depth,
         });
 
-        if matches!(event, Event::Scalar(..) | Event::Alias(_)) { self.close() } else { Ok(()) }
+        if matches!(event, Event::Scalar(..) | Event::Alias(_)) {
+            self.close_value()
+        } else {
+            Ok(())
+        }
     }
 
     /// Completes the innermost open value, and adds it to its parent, or else to the documents.
-    fn close(&mut self) -> Result<()> {
+    fn close_value(&mut self) -> Result<()> {
         let Some(partial) = self.open.pop() else { return Ok(()) };
         let PartialNode { mut node, children, anchor, bytes_before, depth } = partial;
 
         match &mut node.value {
             Value::List(items) => items.extend(children),
-            Value::Map(entries) => entries.extend(paired(children)?),
+            Value::Map(entries) => entries.extend(pair_entries(children)?),
             Value::Missing | Value::Null | Value::Text(_) | Value::Plain(_) => {}
         }
 
@@ -204,7 +209,7 @@ fn merge_mode(tag: Option<&Tag>) -> MergeMode {
 
 /// Pairs up a mapping's alternating keys and values. Its own keys override those that `<<` merges
 /// in. Duplicate keys are kept, so that the reader can report them with their path.
-fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
+fn pair_entries(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
     let mut entries = Vec::new();
     let mut inherited = Vec::new();
     let mut children = children.into_iter();
@@ -223,7 +228,11 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
 
     if !inherited.is_empty() {
         let mut known: BTreeSet<String> = entries.iter().map(|(name, _)| name.clone()).collect();
-        entries.extend(inherited.into_iter().filter(|(name, _)| known.insert(name.clone())));
+        for (name, value) in inherited {
+            if known.insert(name.clone()) {
+                entries.push((name, value));
+            }
+        }
     }
 
     Ok(entries)

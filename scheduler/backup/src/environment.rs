@@ -33,35 +33,35 @@ pub(crate) fn from_secret(
     location: &str,
     secret: BTreeMap<String, Vec<u8>>,
 ) -> Result<Environment, BackupError> {
-    let to_variable = |(key, value): (String, Vec<u8>)| {
-        if !ALLOWED.split(' ').any(|allowed| allowed == key) {
-            return Err(format!(
-                "the secret's key {key} is not allowed for backups; remove it (see docs/data.md)"
-            ));
-        }
-
-        let text =
-            String::from_utf8(value).map_err(|_| format!("the secret's key {key} must be text"))?;
-        // restic ignores the line break at the end of a password file, too.
-        Ok((key, text.trim().to_owned()))
-    };
-
-    let variables = secret
-        .into_iter()
-        .map(to_variable)
-        .collect::<Result<Environment, _>>()
-        .map_err(BackupError::Usage)?;
-    let is_set = |key: &&str| variables.get(*key).is_some_and(|value| !value.is_empty());
-
-    match REQUIRED
-        .iter()
-        .find(|(prefix, keys)| location.starts_with(prefix) && !keys.iter().any(is_set))
-    {
-        Some((_, keys)) => {
-            Err(BackupError::Usage(format!("the secret needs the key {}", keys.join(" or "))))
-        }
-        None => Ok(variables),
+    let mut variables = Environment::new();
+    for (key, value) in secret {
+        let text = parse_variable(&key, value).map_err(BackupError::Usage)?;
+        variables.insert(key, text);
     }
+
+    let is_set = |key: &&str| variables.get(*key).is_some_and(|value| !value.is_empty());
+    for (prefix, alternatives) in REQUIRED {
+        if location.starts_with(prefix) && !alternatives.iter().any(is_set) {
+            let problem = format!("the secret needs the key {}", alternatives.join(" or "));
+            return Err(BackupError::Usage(problem));
+        }
+    }
+
+    Ok(variables)
+}
+
+/// Checks one entry of a secret, and returns its value as text.
+fn parse_variable(key: &str, value: Vec<u8>) -> Result<String, String> {
+    if !ALLOWED.split(' ').any(|allowed| allowed == key) {
+        return Err(format!(
+            "the secret's key {key} is not allowed for backups; remove it (see docs/data.md)"
+        ));
+    }
+
+    let text =
+        String::from_utf8(value).map_err(|_| format!("the secret's key {key} must be text"))?;
+    // restic ignores the line break at the end of a password file, too.
+    Ok(text.trim().to_owned())
 }
 
 /// Refuses a local repository unless it is directly in one of `dirs`, so that it can't be inside

@@ -193,13 +193,11 @@ impl Repository {
             command.spawn().map_err(|error| failed("start setpriv, from util-linux", error))?;
         let stderr =
             child.stderr.take().ok_or_else(|| failed("start restic", "it has no stderr"))?;
-        let secret = self.secret.clone();
 
+        let secret = self.secret.clone();
         let errors = tokio::spawn(async move {
-            environment::redact(
-                String::from_utf8_lossy(&read_up_to(stderr, ERROR_BYTES_MAX).await).trim(),
-                &secret,
-            )
+            let output = read_up_to(stderr, ERROR_BYTES_MAX).await;
+            environment::redact(String::from_utf8_lossy(&output).trim(), &secret)
         });
         Ok(Restic { child, errors })
     }

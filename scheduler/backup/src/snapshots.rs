@@ -183,10 +183,10 @@ pub fn select_backup<'a>(
     now_ms: u64,
 ) -> Result<&'a ResticSnapshot, SelectError> {
     let tag = tag_for(name);
-    let mut found: Vec<_> =
+    let mut oldest_first: Vec<_> =
         snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
-    found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
-    found.sort_by_key(|snapshot| snapshot.time_ms);
+    oldest_first.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
+    oldest_first.sort_by_key(|snapshot| snapshot.time_ms);
 
     // Backups with the same key are one choice, for which the latest stands. The key is normally
     // the lineage, which tells apart the volumes that have had this name. A backup that matches
@@ -198,37 +198,42 @@ pub fn select_backup<'a>(
             snapshot.lineage()
         }
     };
-    let latest_by_choice: BTreeMap<&str, &ResticSnapshot> =
-        found.into_iter().map(|snapshot| (choice_key(snapshot), snapshot)).collect();
-
-    match latest_by_choice.into_values().collect::<Vec<_>>()[..] {
-        [] => {
-            let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-            let known: BTreeSet<&str> =
-                snapshots.iter().flat_map(ResticSnapshot::volumes).collect();
-            let known = known.into_iter().take(10).collect::<Vec<_>>().join(", ");
-            let hint =
-                if known.is_empty() { known } else { format!("; it has backups of {known}") };
-            Err(SelectError::NotFound(format!(
-                "no backup{id} of {name} found in this repository{hint}"
-            )))
-        }
-        [only] => Ok(only),
-        ref several => {
-            let list: Vec<String> =
-                several.iter().map(|snapshot| format!("  {}", snapshot.describe())).collect();
-            let why = if id.is_some() {
-                "backups match this ID prefix"
-            } else {
-                "volumes have had this name, or a backup is dated in the future"
-            };
-
-            Err(SelectError::Ambiguous(format!(
-                "cannot select a backup of {name}: multiple {why}. Choose one of:\n{}",
-                list.join("\n")
-            )))
-        }
+    let mut latest_by_choice = BTreeMap::new();
+    for snapshot in oldest_first {
+        latest_by_choice.insert(choice_key(snapshot), snapshot);
     }
+
+    let choices: Vec<&ResticSnapshot> = latest_by_choice.into_values().collect();
+    match choices[..] {
+        [] => Err(not_found(name, id, snapshots)),
+        [only] => Ok(only),
+        _ => Err(ambiguous(name, id, &choices)),
+    }
+}
+
+fn not_found(name: &str, id: Option<&str>, snapshots: &[ResticSnapshot]) -> SelectError {
+    let id = id.map(|id| format!(" {id}")).unwrap_or_default();
+    let known: BTreeSet<&str> = snapshots.iter().flat_map(ResticSnapshot::volumes).collect();
+    let examples = known.into_iter().take(10).collect::<Vec<_>>().join(", ");
+    let hint =
+        if examples.is_empty() { String::new() } else { format!("; it has backups of {examples}") };
+
+    SelectError::NotFound(format!("no backup{id} of {name} found in this repository{hint}"))
+}
+
+fn ambiguous(name: &str, id: Option<&str>, choices: &[&ResticSnapshot]) -> SelectError {
+    let list: Vec<String> =
+        choices.iter().map(|snapshot| format!("  {}", snapshot.describe())).collect();
+    let why = if id.is_some() {
+        "backups match this ID prefix"
+    } else {
+        "volumes have had this name, or a backup is dated in the future"
+    };
+
+    SelectError::Ambiguous(format!(
+        "cannot select a backup of {name}: multiple {why}. Choose one of:\n{}",
+        list.join("\n")
+    ))
 }
 
 fn tag_for(name: &str) -> String {

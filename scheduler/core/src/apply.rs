@@ -17,6 +17,7 @@ mod checkpoint_restore;
 mod checkpoints;
 mod cluster_version;
 mod daemons;
+mod draining;
 mod failover;
 mod hold;
 mod images;
@@ -144,7 +145,7 @@ fn apply_command(state: &mut State, command: &Command) -> OpResult {
     if let Some(expected) = &command.precondition
         && *expected != Precondition::of(state, command.by.as_deref(), &expected.workload)
     {
-        return Err(stale(format!(
+        return Err(stale_assumption(format!(
             "workload {} and the requesting user are unchanged",
             expected.workload
         )));
@@ -161,14 +162,17 @@ fn apply_batch(state: &mut State, steps: &[Op]) -> Reply {
 
 #[expect(clippy::too_many_lines, reason = "a table: one line for each kind of entry")]
 fn apply_op(state: &mut State, op: &Op) -> OpResult {
-    hold::check_allows(state, op)?;
+    hold::check_not_blocked(state, op)?;
     match op {
         Op::IfMatch { object, etag, op } => {
-            check_etag(state, object, etag).and_then(|()| apply_op(state, op))
+            check_etag(state, object, etag)?;
+            apply_op(state, op)
         }
         Op::Transaction { steps } => transaction::apply(state, steps),
-        Op::ApplyWorkload { name, labels, spec } => workloads::apply(state, name, labels, spec)
-            .map(|reply| secrets::refresh_pins(state, name, reply)),
+        Op::ApplyWorkload { name, labels, spec } => {
+            let reply = workloads::apply(state, name, labels, spec)?;
+            Ok(secrets::refresh_pins(state, name, reply))
+        }
         Op::ScaleWorkload { name, replicas } => workloads::scale(state, name, *replicas),
         Op::RestartWorkload { name } => workloads::restart(state, name),
         Op::DeleteWorkload { name, volumes } => workloads::delete(state, name, *volumes),
@@ -186,8 +190,11 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::DiscardBase { id, node } => volume_bases::discard(state, id, node),
         Op::StopReplication { id } => volume_replicas::stop(state, id),
         Op::FailOver { task } => failover::fail_over(state, task),
-        Op::RemoveWorkload { name } => workloads::remove(state, name)
-            .inspect(|_| namespace_deletion::finish_deletion(state, name.namespace())),
+        Op::RemoveWorkload { name } => {
+            let reply = workloads::remove(state, name)?;
+            namespace_deletion::finish_deletion(state, name.namespace());
+            Ok(reply)
+        }
         Op::UndoWorkload { name, to } => updates::undo(state, name, *to),
         Op::PauseUpdate { name, paused } => updates::set_paused(state, name, *paused),
         Op::StartRun { workload, due_ms } => jobs::start_run(state, workload, *due_ms),
@@ -210,12 +217,14 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::RecordSilence { node, session, silent } => {
             nodes::record_silence(state, node, *session, *silent)
         }
-        Op::RecordDrainResult { node, blocked } => nodes::record_drain_result(state, node, blocked),
-        Op::Cordon { node } => nodes::cordon(state, node),
-        Op::Uncordon { node } => nodes::uncordon(state, node),
-        Op::Drain { node } => nodes::drain(state, node),
+        Op::RecordDrainResult { node, blocked } => {
+            draining::record_drain_result(state, node, blocked)
+        }
+        Op::Cordon { node } => draining::cordon(state, node),
+        Op::Uncordon { node } => draining::uncordon(state, node),
+        Op::Drain { node } => draining::drain(state, node),
         Op::DrainWithin { node, within, is_shutdown } => {
-            nodes::drain_within(state, node, *within, *is_shutdown)
+            draining::drain_within(state, node, *within, *is_shutdown)
         }
         Op::Maintain(change) => maintenance::change(state, change),
         Op::RegisterNode { name, info } => nodes::register(state, name, info),
@@ -258,8 +267,9 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::Preempt(preemption) => balancing::preempt(state, preemption),
         Op::Autoscale { name, etag, replicas, reason } => {
             check_etag(state, &Change::Workload(name.clone()), etag)?;
-            workloads::scale(state, name, *replicas)
-                .inspect(|_| state.info(name, "Autoscaled", reason))
+            let reply = workloads::scale(state, name, *replicas)?;
+            state.info(name, "Autoscaled", reason);
+            Ok(reply)
         }
         Op::ReserveMigration { id, limits, link_limit } => {
             migrations::reserve(state, *id, limits, *link_limit)
@@ -277,7 +287,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         }
         Op::ImportCheckpoint(imported) => checkpoints::import(state, imported),
         Op::FailCheckpoint { name, failure } => checkpoints::time_out(state, name, failure),
-        Op::ReleaseFiles => checkpoints::release(state),
+        Op::ReleaseFiles => checkpoints::release_surplus_files(state),
         Op::CreateTask { workload, slot } => tasks::create(state, workload, *slot),
         Op::Place { task, node } => tasks::place(state, task, node),
         Op::PauseTask { task, paused } => pause::set(state, task, *paused),
@@ -286,7 +296,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::RemoveTask { task } => tasks::remove(state, task),
         Op::HoldCluster { node, seen } => hold::start(state, node, *seen),
         Op::RecordVolumes { node, volumes } => unknown_volumes::record(state, node, volumes),
-        Op::RecordHeldNode { node, report } => hold::record(state, node, report),
+        Op::RecordHeldNode { node, report } => hold::record_report(state, node, report),
         Op::ResumeCluster { ignore_missing_nodes, etag } => {
             hold::resume(state, *ignore_missing_nodes, *etag)
         }
@@ -308,6 +318,6 @@ fn check_etag(state: &State, object: &Change, given: &str) -> Result<(), Refusal
 
 /// Builds the refusal for a command that the state has outdated. `what` is the precondition that
 /// held when the command was planned and no longer does.
-fn stale(what: String) -> Refusal {
+fn stale_assumption(what: String) -> Refusal {
     Refusal::Stale { what }
 }

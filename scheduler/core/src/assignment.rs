@@ -241,7 +241,7 @@ fn send_action(state: &State, volume: &Volume, replica: &VolumeReplica) -> Optio
 /// has all its memory, and the source until it has cleaned up.
 fn migrations(state: &State, node: &NodeName) -> BTreeMap<MigrationId, MigrationAssignment> {
     let mine = state.migrations().values().filter_map(|migration| {
-        let side = side(migration, node)?;
+        let side = side_of(migration, node)?;
         Some((migration.id, migration_assignment(state, node, migration, side)?))
     });
     mine.collect()
@@ -249,7 +249,7 @@ fn migrations(state: &State, node: &NodeName) -> BTreeMap<MigrationId, Migration
 
 /// Returns the part that `node` plays in a migration, or `None` if it has none in the current
 /// phase.
-fn side(migration: &Migration, node: &NodeName) -> Option<Side> {
+fn side_of(migration: &Migration, node: &NodeName) -> Option<Side> {
     let (source_involved, target_involved) = match migration.phase {
         MigrationPhase::Requested => (false, false),
         MigrationPhase::Reserved
@@ -282,19 +282,19 @@ fn migration_assignment(
     migration: &Migration,
     side: Side,
 ) -> Option<MigrationAssignment> {
-    let peer = match side {
+    let peer_name = match side {
         Side::Source => &migration.target,
         Side::Target => &migration.source,
     };
     let task = state.task(&migration.task)?;
-    let peer = state.node(peer)?;
+    let peer = state.node(peer_name)?;
     let spec = &state.workload(&task.id.workload)?.spec;
 
     // Both sides get the task as the target will run it after the commit: at the next epoch, and
     // from the migrated processes, never from a checkpoint.
-    let incoming = Task { desired: DesiredState::Run, restore: None, ..task.clone() };
+    let migrated = Task { desired: DesiredState::Run, restore: None, ..task.clone() };
     let incoming =
-        task_assignment(state, node, &incoming, migration.epoch.next(), spec.node_loss())?;
+        task_assignment(state, node, &migrated, migration.epoch.next(), spec.node_loss())?;
 
     // Until the commit, the volumes belong to the source, and the target updates its copies.
     let volumes = if migration.is_undecided() {
@@ -312,7 +312,7 @@ fn migration_assignment(
         peer: peer.name.clone(),
         peer_address: peer.info.peer_address,
         params: migration.params,
-        freeze: freeze(state, migration),
+        freeze: freeze_trigger(state, migration),
         peer_lost: peer.liveness == Liveness::Lost,
         deadline_ms: migration.deadline_ms,
         is_optional: MigrationTrigger::of(migration) == MigrationTrigger::Balancer,
@@ -327,7 +327,7 @@ fn copy_assignment(volume: &Volume, node: &NodeName) -> Option<VolumeAssignment>
 
 /// When a migration's source should freeze the task. Members of a migration group wait until
 /// pre-copy has converged for all of them.
-fn freeze(state: &State, migration: &Migration) -> FreezeTrigger {
+fn freeze_trigger(state: &State, migration: &Migration) -> FreezeTrigger {
     if migration.forced {
         return FreezeTrigger::Now;
     }
@@ -341,7 +341,7 @@ fn freeze(state: &State, migration: &Migration) -> FreezeTrigger {
 fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
     let mut routes = BTreeMap::new();
     for migration in state.migrations().values() {
-        if side(migration, here).is_some()
+        if side_of(migration, here).is_some()
             && let Some(task) = state.task(&migration.task)
             && let Some(owner) = state.node_of(task)
             && owner.name != *here
@@ -383,8 +383,8 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
         images.insert(image.reference.clone(), image_assignment(state, node, image));
     }
 
-    // An image is superseded once its tag points elsewhere. It is kept only while something uses
-    // it.
+    // An image is superseded once its tag points elsewhere, and is then needed only while something
+    // uses it. Keepers are the nodes that should store an image, and holders those that do.
     let superseded_in_use = state.superseded_images_in_use();
     for image in state.images().values() {
         let is_needed =

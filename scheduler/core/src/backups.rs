@@ -109,24 +109,7 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
         return Vec::new();
     };
 
-    // Group the selected volumes by task, each with its creation time.
-    let mut volumes_by_task: BTreeMap<&TaskId, BTreeMap<String, u64>> = BTreeMap::new();
-    let no_labels = Labels::new();
-    for volume in state
-        .volumes_in(definition.namespace().unwrap_or_default())
-        .filter(|volume| !volume.id.is_detached())
-    {
-        let labels = state
-            .workload(&volume.id.task.workload)
-            .map_or(&no_labels, |workload| &workload.labels);
-        if spec.selector.selects(labels) {
-            volumes_by_task
-                .entry(&volume.id.task)
-                .or_default()
-                .insert(volume.id.to_string(), volume.created_ms);
-        }
-    }
-
+    // A backup's `inputs` change with the schedule, its secret or the task's volumes.
     let secret_values = state.secret(&secret).map(|secret| &secret.values);
     let schedule_digest = digest_of(&(&definition.name, object.created_ms, spec, secret_values));
     let repository_has_existed = object
@@ -134,20 +117,14 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
         .values()
         .filter_map(StatusEntry::as_backup)
         .any(|last| last.repository == spec.repository);
+    let requested_run = object.status.get(RUN_KEY).and_then(StatusEntry::as_backup_run);
 
-    let run = object.status.get(RUN_KEY).and_then(StatusEntry::as_backup_run);
-
+    let namespace = definition.namespace().unwrap_or_default();
     let mut backups = Vec::new();
-    for (task, volumes) in volumes_by_task {
+    for (task, volumes) in selected_volumes(state, namespace, spec) {
         let last = object.status.get(&task.to_string()).and_then(StatusEntry::as_backup);
         let last = last.cloned().unwrap_or_default();
-        // The run that a user has requested still needs this task if it selected the task, has
-        // stored no backup of it yet, and one of the volumes existed at the time of the request.
-        let run = run.filter(|run| {
-            run.tasks.contains(task)
-                && run.requested_ms != last.stored_run_ms
-                && volumes.values().any(|created_ms| *created_ms <= run.requested_ms)
-        });
+        let waiting_run = requested_run.filter(|run| lacks_backup(run, task, &volumes, &last));
         let sizes = state.volumes().of_slot(task).map(|volume| volume.size_bytes);
 
         backups.push(Backup {
@@ -160,11 +137,44 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
             inputs: digest_of(&(schedule_digest, &volumes)),
             volumes,
             last,
-            run_ms: run.map(|run| run.requested_ms),
+            run_ms: waiting_run.map(|run| run.requested_ms),
         });
     }
 
     backups
+}
+
+/// Returns the volumes that a schedule selects by their workload's labels: for each task, their
+/// creation times by name.
+fn selected_volumes<'a>(
+    state: &'a State,
+    namespace: &'a str,
+    spec: &BackupScheduleSpec,
+) -> BTreeMap<&'a TaskId, BTreeMap<String, u64>> {
+    let no_labels = Labels::new();
+    let mut by_task: BTreeMap<&TaskId, BTreeMap<String, u64>> = BTreeMap::new();
+    for volume in state.volumes_in(namespace).filter(|volume| !volume.id.is_detached()) {
+        let workload = state.workload(&volume.id.task.workload);
+        let labels = workload.map_or(&no_labels, |workload| &workload.labels);
+        if spec.selector.selects(labels) {
+            let of_task = by_task.entry(&volume.id.task).or_default();
+            of_task.insert(volume.id.to_string(), volume.created_ms);
+        }
+    }
+    by_task
+}
+
+/// Whether a run that a user has requested still needs a backup of a task: it selected the task,
+/// has stored no backup of it yet, and one of the volumes existed at the time of the request.
+fn lacks_backup(
+    run: &BackupRun,
+    task: &TaskId,
+    volumes: &BTreeMap<String, u64>,
+    last: &BackupResult,
+) -> bool {
+    run.tasks.contains(task)
+        && run.requested_ms != last.stored_run_ms
+        && volumes.values().any(|created_ms| *created_ms <= run.requested_ms)
 }
 
 /// Returns a new run of a schedule, or `None` if the schedule selects no task.
@@ -217,11 +227,12 @@ pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op
     let object = state.objects().get(&backup.schedule)?;
     let task = backup.task.to_string();
     let selected = of_schedule(state, object);
-    selected.iter().find(|current| current.inputs == backup.inputs)?;
+    if !selected.iter().any(|current| current.inputs == backup.inputs) {
+        return None;
+    }
 
     // An entry of `None` deletes its key. Start by deleting all, and exempt those that stay.
-    let mut entries: BTreeMap<_, _> =
-        object.status.keys().map(|task| (task.clone(), None)).collect();
+    let mut entries: BTreeMap<_, _> = object.status.keys().map(|key| (key.clone(), None)).collect();
     entries.remove(RUN_KEY);
     for current in selected {
         entries.remove(&current.task.to_string());

@@ -40,7 +40,7 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 pub use recovery::Backup;
 pub use setup::RaftConfig;
 use setup::{check_config, decode, empty_snapshot, first_snapshot, raft_config};
-use timeouts::{enforce_timeout, mix};
+use timeouts::{mix, pin_election_timeout};
 
 use crate::apply::{apply, apply_noop};
 use crate::codec;
@@ -62,19 +62,19 @@ pub struct RaftReplica {
     /// The Raft term and the caller's request handle of each pending proposal, by log index.
     proposals: BTreeMap<u64, (u64, Ticket)>,
     /// Linearizable reads that Raft has confirmed, each waiting for its log index to be applied.
-    confirmed: Vec<(Ticket, u64)>,
+    confirmed_reads: Vec<(Ticket, u64)>,
     /// Linearizable read requests that haven't been answered yet.
     reads: Vec<Ticket>,
     /// Log index and state hash of this scheduler's latest Raft snapshot.
-    digest: Option<(u64, u64)>,
+    own_hash: Option<(u64, u64)>,
     /// Whether the leader has yet to propose that all schedulers compare the state hash of the
     /// latest Raft snapshot.
-    compare: bool,
+    must_propose_comparison: bool,
     /// Log index and state hash of the leader's Raft snapshot, to check for divergence once this
     /// scheduler's own snapshot is serialized.
-    expected: Option<(u64, u64)>,
+    leader_hash: Option<(u64, u64)>,
     /// Whether a Raft snapshot is being serialized in the background.
-    drafting: bool,
+    is_serializing_snapshot: bool,
     /// What the next [`RaftReplica::ready`] returns besides Raft's own work: a snapshot to write.
     pending: Effects,
     /// Raft ticks since the oldest log entry that was applied after the schedulers last compared
@@ -122,23 +122,20 @@ impl RaftReplica {
         let raft = raft_config(&config, log.snapshot_index());
         raft.validate()?;
         let mut raw = RawNode::new(&raft, log, logger)?;
-        enforce_timeout(&mut raw, config.seed);
+        pin_election_timeout(&mut raw, config.seed);
 
-        let proposals = BTreeMap::new();
-        let confirmed = Vec::new();
-        let reads = Vec::new();
         Ok(RaftReplica {
             raw,
             state,
             config,
             tickets: 0,
-            proposals,
-            confirmed,
-            reads,
-            digest: None,
-            compare: false,
-            expected: None,
-            drafting: false,
+            proposals: BTreeMap::new(),
+            confirmed_reads: Vec::new(),
+            reads: Vec::new(),
+            own_hash: None,
+            must_propose_comparison: false,
+            leader_hash: None,
+            is_serializing_snapshot: false,
             pending: Effects::default(),
             uncompared_ticks: None,
             uncompacted_bytes: 0,
@@ -260,7 +257,7 @@ impl RaftReplica {
             self.promote_learner();
         }
 
-        enforce_timeout(&mut self.raw, self.config.seed);
+        pin_election_timeout(&mut self.raw, self.config.seed);
     }
 
     /// Processes a Raft message from another voter.
@@ -287,18 +284,19 @@ impl RaftReplica {
         if matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex) {
             return Err(StepError::Raft(raft::Error::ProposalDropped));
         }
-        if !self.is_continuous(&header, &message) {
+        // A message that reveals a forked or lost log never reaches Raft.
+        if !self.screen_message(&header, &message) {
             return Ok(());
         }
 
         let stepped = self.raw.step(message);
-        enforce_timeout(&mut self.raw, self.config.seed);
+        pin_election_timeout(&mut self.raw, self.config.seed);
         Ok(stepped?)
     }
 
     /// Checks the sender's log position in a Raft message against the local log, to detect forked
     /// or lost history. Returns whether to pass the message to Raft.
-    fn is_continuous(&mut self, header: &Header, message: &Message) -> bool {
+    fn screen_message(&mut self, header: &Header, message: &Message) -> bool {
         let own = OwnLog {
             identity: self.state.identity(),
             term: self.term(),
@@ -414,15 +412,7 @@ impl RaftReplica {
             effects.persist.entries = log.after(log.snapshot_index()).map(log_entry).collect();
         }
 
-        let idle = effects.persist.is_empty()
-            && effects.early.is_empty()
-            && effects.messages.is_empty()
-            && effects.responses.is_empty()
-            && effects.reads.is_empty()
-            && effects.applied.is_empty()
-            && effects.draft.is_none()
-            && !effects.restored;
-        Ok(if idle { None } else { Some(effects) })
+        Ok(if effects.is_empty() { None } else { Some(effects) })
     }
 
     /// Processes one raft-rs `Ready`. Log entries are reported to Raft as persisted before they are
@@ -454,7 +444,7 @@ impl RaftReplica {
 
         effects.messages = self.envelopes(ready.take_persisted_messages());
         // Each confirmed read carries its ticket's number, which `read_index` gave it.
-        self.confirmed.extend(ready.take_read_states().iter().filter_map(|read| {
+        self.confirmed_reads.extend(ready.take_read_states().iter().filter_map(|read| {
             let number = u64::from_be_bytes(read.request_ctx.as_slice().try_into().ok()?);
             Some((Ticket(number), read.index))
         }));
@@ -473,61 +463,73 @@ impl RaftReplica {
         // After a membership change, the commit index is persisted after all. Otherwise a restart
         // could need the vote of a removed scheduler, which may be gone, to commit its removal
         // again.
-        if self.reconfigure()? {
+        let has_membership_changed = self.reconfigure()?;
+        if has_membership_changed {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
 
         self.raw.advance_apply();
         self.propose_comparison();
-        enforce_timeout(&mut self.raw, self.config.seed);
+        pin_election_timeout(&mut self.raw, self.config.seed);
 
         Ok(())
     }
 
-    /// Applies a committed log entry to the state, answers the proposal that it came from, and
-    /// starts a Raft snapshot if one is due.
+    /// Applies a committed log entry, and starts a Raft snapshot if one is due.
     fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), FatalError> {
         let index = entry.index;
-        let mut wants_snapshot = index.is_multiple_of(self.snapshot_every());
-        // An entry without a command, such as a new leader's first, only advances the applied
-        // index. Like any change, it starts the countdown to the next comparison of state hashes.
+        let mut is_snapshot_due = index.is_multiple_of(self.snapshot_every());
+
         if entry.data.is_empty() {
-            self.uncompared_ticks.get_or_insert(0);
+            // An entry without a command, such as a new leader's first, only advances the applied
+            // index.
+            self.start_comparison_timer();
             apply_noop(&mut self.state, index);
             effects.applied.push(AppliedEntry { index, ..AppliedEntry::default() });
         } else {
             let command = command_of(entry).map_err(|cause| FatalError::Entry { index, cause })?;
-            self.compare_with(&command.op)?;
-            wants_snapshot |= command.op == Op::TakeSnapshot;
-            self.state.identity_mut().record(leadership_of(entry), index);
-            // A scheduler must stop rather than go on under rules that it doesn't know.
-            if let Op::RaiseClusterVersion { to } = command.op {
-                check_version(&self.config, to)?;
-            }
-
-            let outcome = apply(&mut self.state, index, &command);
-            if let Op::ChangeMembership(change) = &command.op {
-                self.conf_changes.push(membership::conf_change(self.state.members(), change.id()));
-            }
-
-            let changes = outcome.changes;
-            let affected = outcome.affected;
-            effects.applied.push(AppliedEntry {
-                index,
-                clock_ms: self.state.clock_ms(),
-                changes,
-                affected,
-            });
-
-            self.respond(entry, outcome.result, effects);
+            self.track_hash_comparison(&command.op)?;
+            self.apply_command(entry, &command, effects)?;
+            is_snapshot_due |= command.op == Op::TakeSnapshot;
         }
-
         self.count_log_bytes(entry);
-        if wants_snapshot && !self.drafting {
-            self.drafting = true;
+
+        // The caller serializes this copy of the state, and then calls `finish_snapshot`.
+        if is_snapshot_due && !self.is_serializing_snapshot {
+            self.is_serializing_snapshot = true;
             self.uncompacted_bytes = 0;
             effects.draft = Some(self.draft());
         }
+
+        Ok(())
+    }
+
+    /// Applies a log entry's command to the state, and answers the proposal that it came from.
+    fn apply_command(
+        &mut self,
+        entry: &Entry,
+        command: &Command,
+        effects: &mut Effects,
+    ) -> Result<(), FatalError> {
+        self.state.identity_mut().record(leadership_of(entry), entry.index);
+        // A scheduler must stop rather than go on under rules that it doesn't know.
+        if let Op::RaiseClusterVersion { to } = command.op {
+            check_version(&self.config, to)?;
+        }
+
+        let outcome = apply(&mut self.state, entry.index, command);
+        // Raft's configuration follows the state, whether that has accepted the change or not.
+        if let Op::ChangeMembership(change) = &command.op {
+            self.conf_changes.push(membership::conf_change(self.state.members(), change.id()));
+        }
+
+        effects.applied.push(AppliedEntry {
+            index: entry.index,
+            clock_ms: self.state.clock_ms(),
+            changes: outcome.changes,
+            affected: outcome.affected,
+        });
+        self.respond(entry, outcome.result, effects);
 
         Ok(())
     }
@@ -584,7 +586,7 @@ impl RaftReplica {
     /// # Errors
     /// The snapshot differs from the leader's: the process must stop.
     pub fn finish_snapshot(&mut self, finished: EncodedSnapshot) -> Result<(), FatalError> {
-        self.drafting = false;
+        self.is_serializing_snapshot = false;
         let EncodedSnapshot { snapshot, bytes, fingerprint } = finished;
         let index = snapshot.get_metadata().index;
         if index <= self.raw.store().snapshot_index() {
@@ -594,19 +596,19 @@ impl RaftReplica {
 
         self.raw.mut_store().compact(snapshot, self.config.entries_kept);
         self.pending.persist.snapshot = Some(bytes);
-        self.digest = Some((index, fingerprint));
-        self.compare = true;
+        self.own_hash = Some((index, fingerprint));
+        self.must_propose_comparison = true;
 
-        self.check_expected()
+        self.check_hashes_match()
     }
 
     /// On the leader, proposes that all schedulers compare the state hash of the latest Raft
     /// snapshot, to detect divergence. A lost proposal isn't retried, because the next snapshot is
     /// compared anyway.
     fn propose_comparison(&mut self) {
-        if std::mem::take(&mut self.compare)
+        if std::mem::take(&mut self.must_propose_comparison)
             && self.is_active_leader()
-            && let Some((index, digest)) = self.digest
+            && let Some((index, digest)) = self.own_hash
         {
             let op = Op::Compare { release: codec::RELEASE.into(), index, digest };
             let command = Command::new(self.state.clock_ms(), op);
@@ -615,21 +617,29 @@ impl RaftReplica {
         }
     }
 
-    fn compare_with(&mut self, op: &Op) -> Result<(), FatalError> {
+    /// Follows the schedulers' comparison of state hashes through the log: any change starts a
+    /// timer, `TakeSnapshot` has all of them hash their state, and `Compare` brings the leader's
+    /// hash. Fails if this scheduler's differs.
+    fn track_hash_comparison(&mut self, op: &Op) -> Result<(), FatalError> {
         if let Op::Compare { release, index, digest } = op {
-            self.expected = (release == codec::RELEASE).then_some((*index, *digest));
+            self.leader_hash = (release == codec::RELEASE).then_some((*index, *digest));
         } else if *op == Op::TakeSnapshot {
             self.uncompared_ticks = None;
         } else {
-            self.uncompared_ticks.get_or_insert(0);
+            self.start_comparison_timer();
         }
-        self.check_expected()
+        self.check_hashes_match()
+    }
+
+    /// Starts counting the ticks until the next comparison of state hashes, unless that has begun.
+    fn start_comparison_timer(&mut self) {
+        self.uncompared_ticks.get_or_insert(0);
     }
 
     /// Checks that the latest local Raft snapshot has the same state hash as the leader's, once
     /// both hashes are known.
-    fn check_expected(&self) -> Result<(), FatalError> {
-        match (self.expected, self.digest) {
+    fn check_hashes_match(&self) -> Result<(), FatalError> {
+        match (self.leader_hash, self.own_hash) {
             (Some((index, leaders)), Some((own_index, own)))
                 if index == own_index && leaders != own =>
             {
@@ -651,14 +661,14 @@ impl RaftReplica {
         effects
             .responses
             .extend(proposals.map(|(_, ticket)| ProposalResponse { ticket, result: Err(unknown) }));
-        self.confirmed.clear();
+        self.confirmed_reads.clear();
         let reads = std::mem::take(&mut self.reads).into_iter();
         effects.reads.extend(reads.map(|ticket| ReadResponse { ticket, index: Err(unknown) }));
     }
 
     fn serve_reads(&mut self, effects: &mut Effects) {
         let applied = self.state.applied();
-        let served = self.confirmed.extract_if(.., |(_, index)| *index <= applied);
+        let served = self.confirmed_reads.extract_if(.., |(_, index)| *index <= applied);
         for (ticket, index) in served {
             self.reads.retain(|waiting| *waiting != ticket);
             effects.reads.push(ReadResponse { ticket, index: Ok(index) });

@@ -90,26 +90,28 @@ pub(crate) fn check_request(
     let Some(request) = &spec.floating_ip else { return Ok(()) };
     let candidates =
         candidates(state, name, request).map_err(|problem| Refusal::invalid(FIELD, problem))?;
-    let holders = holders(state);
-    let foreign_holder =
-        |ip: &FloatingIp| holders.get(&ip.address).filter(|task| task.workload != *name);
-    let free = candidates.iter().filter(|ip| foreign_holder(ip).is_none()).count();
+
+    // The workload's own tasks may keep their addresses, so only those of others are taken.
+    let mut taken = holders(state);
+    taken.retain(|_, task| task.workload != *name);
 
     // A request for a specific address has only that one candidate.
-    let problem = match (request, candidates.first().and_then(foreign_holder)) {
-        (FloatingIpRequest::Address(address), Some(task)) => {
-            format!("{address} is in use by task {task}")
-        }
-        _ if free < spec.replicas as usize => {
-            format!(
-                "too few free addresses (needs {}, {free} free); see `clusterctl get ippools`",
-                spec.replicas
-            )
-        }
-        _ => return Ok(()),
-    };
+    if let FloatingIpRequest::Address(address) = request
+        && let Some(task) = candidates.first().and_then(|ip| taken.get(&ip.address))
+    {
+        return Err(Refusal::invalid(FIELD, format!("{address} is in use by task {task}")));
+    }
 
-    Err(Refusal::invalid(FIELD, problem))
+    let free = candidates.iter().filter(|ip| !taken.contains_key(&ip.address)).count();
+    if free < spec.replicas as usize {
+        let problem = format!(
+            "too few free addresses (needs {}, {free} free); see `clusterctl get ippools`",
+            spec.replicas
+        );
+        return Err(Refusal::invalid(FIELD, problem));
+    }
+
+    Ok(())
 }
 
 /// Returns a warning if a floating IP would accept no connection.
@@ -140,13 +142,15 @@ pub(crate) fn candidates(
     let addresses = pools
         .iter()
         .flat_map(|pool| pool.hosts().map(|address| FloatingIp { address, network: pool.network }));
-    let FloatingIpRequest::Address(wanted) = request else {
-        return Ok(addresses.filter(|ip| !reserved.contains_key(&ip.address)).collect());
-    };
 
-    match reserved.get(wanted) {
-        Some(other) => Err(format!("{wanted} is in use by workload {other}")),
-        None => Ok(addresses.filter(|ip| ip.address == *wanted).collect()),
+    match request {
+        FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => {
+            Ok(addresses.filter(|ip| !reserved.contains_key(&ip.address)).collect())
+        }
+        FloatingIpRequest::Address(wanted) => match reserved.get(wanted) {
+            Some(other) => Err(format!("{wanted} is in use by workload {other}")),
+            None => Ok(addresses.filter(|ip| ip.address == *wanted).collect()),
+        },
     }
 }
 
@@ -241,6 +245,7 @@ fn overlap(state: &State, name: &str, pool: &IpPoolSpec) -> Option<String> {
 }
 
 /// Refuses to change or delete a pool in a way that takes an address from a task or a workload.
+/// `new` is `None` for a deletion.
 pub(crate) fn check_keeps_addresses(
     state: &State,
     old: &IpPoolSpec,

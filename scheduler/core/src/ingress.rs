@@ -82,46 +82,48 @@ impl<'a> Site<'a> {
 
     /// Whether clients are served the host's current routes, with a valid certificate.
     pub fn condition(&self, now_ms: u64) -> Condition {
-        // A status that was recorded for an earlier configuration says nothing about this one.
-        let status = self.status().filter(|status| status.inputs == self.inputs());
-        let is_ready = |workload: &Workload| {
-            self.state.tasks_of(&workload.name).any(|task| self.state.is_task_ready(task))
-        };
-        // A route without a port is a redirect, which needs no task.
-        let route_without_backend = self
-            .routes
-            .iter()
-            .find(|(workload, route)| route.port.is_some() && !is_ready(workload));
-
-        match (task(self.state), status) {
-            _ if workload(self.state).is_none() => {
-                Condition::unmet(READY, "NotEnabled", NOT_ENABLED)
-            }
-            (None, _) => Condition::unmet(
-                READY,
-                "NotRunning",
-                format!(
-                    "the ingress is down; see `clusterctl describe workload {}`",
-                    ingress::WORKLOAD
-                ),
-            ),
-            (_, None) => {
-                Condition::unmet(READY, "Pending", "waiting for the ingress to load the routes")
-            }
-            (_, Some(HostStatus { error: Some(error), .. })) => {
-                Condition::failed(READY, "Invalid", error)
-            }
-            (_, Some(status)) => self.certificate_problem(status, now_ms).unwrap_or_else(|| {
-                match route_without_backend {
-                    Some((workload, _)) => Condition::unmet(
-                        READY,
-                        "NoBackend",
-                        format!("workload {} has no ready task", workload.name),
-                    ),
-                    None => Condition::met(READY, "Ready", ""),
-                }
-            }),
+        if workload(self.state).is_none() {
+            return Condition::unmet(READY, "NotEnabled", NOT_ENABLED);
         }
+        if task(self.state).is_none() {
+            let message = format!(
+                "the ingress is down; see `clusterctl describe workload {}`",
+                ingress::WORKLOAD
+            );
+            return Condition::unmet(READY, "NotRunning", message);
+        }
+
+        // A status that was recorded for an earlier configuration says nothing about this one.
+        let Some(status) = self.status().filter(|status| status.inputs == self.inputs()) else {
+            return Condition::unmet(
+                READY,
+                "Pending",
+                "waiting for the ingress to load the routes",
+            );
+        };
+        if let Some(error) = &status.error {
+            return Condition::failed(READY, "Invalid", error);
+        }
+        if let Some(problem) = self.certificate_problem(status, now_ms) {
+            return problem;
+        }
+
+        if let Some(backend) = self.backend_without_ready_task() {
+            let message = format!("workload {} has no ready task", backend.name);
+            return Condition::unmet(READY, "NoBackend", message);
+        }
+
+        Condition::met(READY, "Ready", "")
+    }
+
+    fn backend_without_ready_task(&self) -> Option<&'a Workload> {
+        let state = self.state;
+        // A route without a port is a redirect, which needs no task.
+        self.routes
+            .iter()
+            .filter(|(_, route)| route.port.is_some())
+            .map(|(backend, _)| *backend)
+            .find(|backend| !state.tasks_of(&backend.name).any(|task| state.is_task_ready(task)))
     }
 
     fn certificate_problem(&self, status: &HostStatus, now_ms: u64) -> Option<Condition> {

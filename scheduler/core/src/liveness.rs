@@ -172,29 +172,29 @@ impl LivenessTracker {
         heartbeat: Heartbeat,
         now_ms: u64,
     ) -> HeartbeatAction {
-        let gap_min_ms = self.timing.lease_ms / 2;
-        match self.sessions.get_mut(node) {
-            Some(tracked) if tracked.number == session && !tracked.lost => {
-                // Continuous contact counts from the first heartbeat, and again from the end of
-                // each gap.
-                let follows_gap = now_ms.saturating_sub(tracked.last_heartbeat_ms) >= gap_min_ms;
-                if follows_gap || !tracked.has_beaten || tracked.since_ms.is_none() {
-                    tracked.since_ms = Some(now_ms);
-                }
-
-                tracked.has_beaten = true;
-                // The node has received the acknowledgment of its previous heartbeat, so it has
-                // heard from this leader since that one arrived.
-                if !heartbeat.is_unanswered {
-                    tracked.answered_ms = tracked.last_heartbeat_ms;
-                }
-
-                tracked.last_heartbeat_ms = now_ms;
-                tracked.acked_generation = heartbeat.generation;
-                HeartbeatAction::Acknowledge
-            }
-            Some(_) | None => HeartbeatAction::Close,
+        let Some(tracked) = self.sessions.get_mut(node) else { return HeartbeatAction::Close };
+        if tracked.number != session || tracked.lost {
+            return HeartbeatAction::Close;
         }
+
+        // `since_ms` is the start of continuous contact. That counts from the first heartbeat, and
+        // again from the end of each gap.
+        let gap_min_ms = self.timing.lease_ms / 2;
+        let follows_gap = now_ms.saturating_sub(tracked.last_heartbeat_ms) >= gap_min_ms;
+        if follows_gap || !tracked.has_beaten || tracked.since_ms.is_none() {
+            tracked.since_ms = Some(now_ms);
+        }
+        tracked.has_beaten = true;
+
+        // The node has received the acknowledgment of its previous heartbeat, so it has heard from
+        // this leader since that one arrived.
+        if !heartbeat.is_unanswered {
+            tracked.answered_ms = tracked.last_heartbeat_ms;
+        }
+
+        tracked.last_heartbeat_ms = now_ms;
+        tracked.acked_generation = heartbeat.generation;
+        HeartbeatAction::Acknowledge
     }
 
     /// Returns the commands that mark nodes as lost and update the set of witness nodes (which
@@ -208,7 +208,7 @@ impl LivenessTracker {
         for node in state.nodes().values() {
             let session =
                 self.ensure_session(&node.name, state.session(&node.name).unwrap_or_default());
-            if node.is_ready() && self.check_lost(state, node, session, &counts, now_ms) {
+            if node.is_ready() && self.decide_lost(state, node, session, &counts, now_ms) {
                 verdicts
                     .push(Op::MarkNodeLost { node: node.name.clone(), session: session.number });
             }
@@ -253,7 +253,7 @@ impl LivenessTracker {
 
     /// Decides whether a node is lost because its heartbeats have stopped. The decision is final
     /// for the agent's current session.
-    fn check_lost(
+    fn decide_lost(
         &mut self,
         state: &State,
         node: &Node,
@@ -261,22 +261,23 @@ impl LivenessTracker {
         witness_counts: &[WitnessCounts],
         now_ms: u64,
     ) -> bool {
+        // A session that has just started may not be in the state yet.
+        if state.session(&node.name) != Some(session.number) {
+            return false;
+        }
+
         let has_timed_out = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.loss_ms;
         // Silence isn't enough while the node could renew its own leases with the help of
         // witnesses. A node that a user has deleted or declared off is taken not to run.
-        let lost = session.lost
+        let is_declared_off = node.deleting || node.off;
+        let is_lost = session.lost
             || (has_timed_out
-                && (node.deleting
-                    || node.off
-                    || self.reaches_enough_witnesses(state, node, witness_counts)));
+                && (is_declared_off || self.reaches_enough_witnesses(state, node, witness_counts)));
 
-        // A session that has just started may not be in the state yet.
-        let lost = lost && state.session(&node.name) == Some(session.number);
-        if lost && let Some(session) = self.sessions.get_mut(&node.name) {
-            session.lost = true;
+        if is_lost && let Some(tracked) = self.sessions.get_mut(&node.name) {
+            tracked.lost = true;
         }
-
-        lost
+        is_lost
     }
 
     /// Whether the leader is in contact with enough witness nodes that the unresponsive node can't
@@ -375,7 +376,8 @@ impl LivenessTracker {
             let is_late =
                 now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.lease_ms / 4 * 3;
             // A silent node stays silent across an election until the new leader hears from it.
-            let silent = is_late || (node.silent && session.since_ms.is_none());
+            let is_unheard = session.since_ms.is_none();
+            let silent = is_late || (node.silent && is_unheard);
             if silent != node.silent {
                 changes.push(Op::RecordSilence {
                     node: node.name.clone(),

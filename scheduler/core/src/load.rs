@@ -75,6 +75,11 @@ impl Demand {
         }
     }
 
+    /// Returns the newest sample of the CPU demand, in cores.
+    pub(crate) fn current_cores(&self) -> f32 {
+        self.cpu[0]
+    }
+
     /// Returns the weighted mean CPU demand, in cores.
     pub(crate) fn mean_cores(&self) -> f32 {
         self.cpu.iter().zip(&SAMPLE_WEIGHTS).map(|(cores, weight)| cores * weight).sum()

@@ -113,18 +113,30 @@ pub fn blocker(
         ));
     }
 
+    quorum_blocker(state, spec, node, observed)
+        .or_else(|| broken_machine(state))
+        .or_else(|| stuck_tasks(state, spec, name, observed))
+}
+
+/// Describes the tasks that couldn't leave a node if its turn began now.
+fn stuck_tasks(
+    state: &State,
+    spec: &MaintenanceSpec,
+    name: &NodeName,
+    observed: &Observation,
+) -> Option<String> {
+    let blocked = plan_turn(state, spec, name, observed).blocked;
+    let (BlockedTask { task, reason }, others) = blocked.split_first()?;
     let remedy = if spec.allow_stop {
         ""
     } else {
         "; to stop such tasks during their machine's turn, use --allow-stop"
     };
 
-    let blocked = plan_turn(state, spec, name, observed).blocked;
-    let stuck_tasks = blocked.first().map(|BlockedTask { task, reason }| match blocked.len() - 1 {
+    Some(match others.len() {
         0 => format!("{task} can't leave {name}: {reason}{remedy}"),
         more => format!("{task} and {more} more can't leave {name}: {reason}{remedy}"),
-    });
-    quorum_blocker(state, spec, node, observed).or_else(|| broken_machine(state)).or(stuck_tasks)
+    })
 }
 
 /// Returns the tasks that would lose their memory if a node's turn began now.
@@ -183,7 +195,7 @@ fn substitutes<'a>(
 }
 
 /// Returns why a command or a reboot must not begin now. Much can change before a user resumes.
-fn hazard(
+fn reason_not_to_go_down(
     state: &State,
     spec: &MaintenanceSpec,
     node: &Node,
@@ -204,7 +216,7 @@ pub fn question(
     let node = state.node(running.current()?).filter(|node| node.draining)?;
     match running.step {
         MaintenanceStep::Command | MaintenanceStep::Rebooting
-            if hazard(state, &running.spec, node, observed).is_some() =>
+            if reason_not_to_go_down(state, &running.spec, node, observed).is_some() =>
         {
             None
         }
@@ -214,8 +226,9 @@ pub fn question(
         | MaintenanceStep::Returning => None,
         MaintenanceStep::Connections => Some(AgentQuestion::Connections),
         MaintenanceStep::Command => running.spec.command.clone().map(AgentQuestion::Run),
-        MaintenanceStep::Rebooting => (node.info.boot_id == running.boot_id)
-            .then_some(AgentQuestion::Run(MachineCommand::Reboot)),
+        // A new boot ID shows that the node has rebooted already.
+        MaintenanceStep::Rebooting if node.info.boot_id != running.boot_id => None,
+        MaintenanceStep::Rebooting => Some(AgentQuestion::Run(MachineCommand::Reboot)),
     }
 }
 
@@ -227,51 +240,50 @@ pub fn decide(
     now_ms: u64,
 ) -> Option<MaintenanceAction> {
     let attempt = running.attempt;
-    let elapsed_since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
-
     // A node that has been removed needs no maintenance.
     let Some(node) = state.node(running.current()?) else {
         return Some(MaintenanceAction::Propose(MaintenanceChange::Advance { attempt }));
     };
 
-    // The wait for connections has a timeout of its own.
-    let is_late = elapsed_since(running.since_ms) >= running.spec.step_timeout
-        && running.step != MaintenanceStep::Connections;
-    // A new message is recorded with its time. So a blocker that equals the recorded message has
-    // lasted since `message_ms`.
-    let change = match status(state, running, node, observed, now_ms) {
-        // The leader hands over before its own machine goes down.
-        StepStatus::Done => match successor(state, running, node, observed) {
-            Some(new_leader) => return Some(MaintenanceAction::TransferLeadership(new_leader)),
-            None => MaintenanceChange::Advance { attempt },
-        },
-        StepStatus::Blocked(message)
-            if message == running.message
-                && elapsed_since(running.message_ms) >= BLOCKED_TIMEOUT =>
-        {
-            MaintenanceChange::Fail { attempt, message }
+    let change = match step_status(state, running, node, observed, now_ms) {
+        StepStatus::Done => {
+            // The leader hands over before its own machine goes down.
+            if let Some(new_leader) = successor(state, running, node, observed) {
+                return Some(MaintenanceAction::TransferLeadership(new_leader));
+            }
+            MaintenanceChange::Advance { attempt }
         }
         StepStatus::Failed(message) => MaintenanceChange::Fail { attempt, message },
-        StepStatus::Waiting(message) | StepStatus::Blocked(message) if is_late => {
-            MaintenanceChange::Fail {
-                attempt,
-                message: format!(
-                    "timed out after {}: {message}",
-                    format_duration(running.spec.step_timeout)
-                ),
-            }
-        }
-        StepStatus::Waiting(message) | StepStatus::Blocked(message)
-            if message == running.message =>
-        {
-            return None;
+        StepStatus::Blocked(message) if has_blocked_too_long(running, &message, now_ms) => {
+            MaintenanceChange::Fail { attempt, message }
         }
         StepStatus::Waiting(message) | StepStatus::Blocked(message) => {
-            MaintenanceChange::Note { attempt, message }
+            if has_step_timed_out(running, now_ms) {
+                let timeout = format_duration(running.spec.step_timeout);
+                let message = format!("timed out after {timeout}: {message}");
+                MaintenanceChange::Fail { attempt, message }
+            } else if message != running.message {
+                MaintenanceChange::Note { attempt, message }
+            } else {
+                return None;
+            }
         }
     };
 
     Some(MaintenanceAction::Propose(change))
+}
+
+/// A new message is recorded with its time. So a blocker that equals the recorded message has
+/// lasted since `message_ms`.
+fn has_blocked_too_long(running: &Maintenance, blocker: &str, now_ms: u64) -> bool {
+    let elapsed = Duration::from_millis(now_ms.saturating_sub(running.message_ms));
+    blocker == running.message && elapsed >= BLOCKED_TIMEOUT
+}
+
+/// The wait for connections is exempt, because it has a timeout of its own.
+fn has_step_timed_out(running: &Maintenance, now_ms: u64) -> bool {
+    let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
+    elapsed >= running.spec.step_timeout && running.step != MaintenanceStep::Connections
 }
 
 /// Returns the scheduler that must take over before the next step, preferring one whose machine is
@@ -293,7 +305,7 @@ fn successor(
 }
 
 /// Returns how the current step of `node`'s turn is doing.
-fn status(
+fn step_status(
     state: &State,
     running: &Maintenance,
     node: &Node,
@@ -305,7 +317,7 @@ fn status(
 
     match running.step {
         MaintenanceStep::Waiting => match blocker(state, spec, node, observed) {
-            Some(why) => blocked(state, node, why),
+            Some(why) => blocked_or_waiting(state, node, why),
             None => StepStatus::Done,
         },
         MaintenanceStep::Recovering => {
@@ -314,6 +326,7 @@ fn status(
         MaintenanceStep::Returning => {
             degraded(state, running, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
         }
+        // The boot ID changes with each boot.
         MaintenanceStep::Rebooting if node.info.boot_id != running.boot_id => StepStatus::Done,
 
         // The remaining steps need a drained node.
@@ -325,12 +338,12 @@ fn status(
         {
             StepStatus::Failed(format!("{name} was uncordoned"))
         }
-        MaintenanceStep::Draining => drained(state, node),
+        MaintenanceStep::Draining => drain_status(state, node),
         MaintenanceStep::Rebooting => {
             if let Some(AgentAnswer::Failed(why)) = &observed.answer {
                 return StepStatus::Failed(format!("on {name}: {why}"));
             }
-            let hazard = hazard(state, spec, node, observed);
+            let hazard = reason_not_to_go_down(state, spec, node, observed);
             StepStatus::Waiting(hazard.unwrap_or_else(|| format!("waiting for {name} to boot")))
         }
         MaintenanceStep::Connections | MaintenanceStep::Command => {
@@ -353,6 +366,7 @@ fn status_from_answer(
     let awaits_connections = running.step == MaintenanceStep::Connections;
     let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
     let has_timed_out = elapsed >= spec.connections_timeout;
+    let connections_timed_out = awaits_connections && has_timed_out;
 
     let Some(answer) = &observed.answer else {
         let message = format!("{name} doesn't respond");
@@ -361,7 +375,8 @@ fn status_from_answer(
         if awaits_connections {
             return StepStatus::Blocked(message);
         }
-        return StepStatus::Waiting(hazard(state, spec, node, observed).unwrap_or(message));
+        let hazard = reason_not_to_go_down(state, spec, node, observed);
+        return StepStatus::Waiting(hazard.unwrap_or(message));
     };
 
     match answer {
@@ -374,25 +389,27 @@ fn status_from_answer(
                 StepStatus::Waiting(message)
             }
         }
-        AgentAnswer::Busy(activity) if !(awaits_connections && has_timed_out) => {
+        AgentAnswer::Busy(activity) if !connections_timed_out => {
             StepStatus::Waiting(activity.clone())
         }
-        // From here on, `Busy` means that connections have outlasted their timeout.
         AgentAnswer::Busy(remaining) if !spec.cut_connections => StepStatus::Failed(format!(
             "{remaining}; resume to wait longer, or cancel and start again with --cut-connections \
              (docs/maintenance.md)"
         )),
-        // The next step may take the machine down, so check the quorum and the drain once more.
+        // The step is over, or the remaining connections may be cut. The next step may take the
+        // machine down, so check the quorum and the drain once more.
         AgentAnswer::Busy(_) | AgentAnswer::Done => {
             match quorum_blocker(state, spec, node, observed) {
                 Some(why) => StepStatus::Blocked(why),
-                None => drained(state, node),
+                None => drain_status(state, node),
             }
         }
     }
 }
 
-fn blocked(state: &State, node: &Node, why: String) -> StepStatus {
+/// A step isn't blocked, only waiting, while one of the node's tasks waits for its disruption
+/// budget.
+fn blocked_or_waiting(state: &State, node: &Node, why: String) -> StepStatus {
     if waits_for_budget(state, &node.name) {
         StepStatus::Waiting(why)
     } else {
@@ -402,16 +419,16 @@ fn blocked(state: &State, node: &Node, why: String) -> StepStatus {
 
 /// Returns whether a node that shuts down has nothing left to wait for, and how far its drain is.
 pub fn shutdown_progress(state: &State, node: &Node) -> (bool, String) {
-    match drained(state, node) {
+    match drain_status(state, node) {
         StepStatus::Done => (true, format!("{} is drained", node.name)),
         StepStatus::Waiting(message) => (false, message),
         StepStatus::Blocked(message) | StepStatus::Failed(message) => (true, message),
     }
 }
 
-fn drained(state: &State, node: &Node) -> StepStatus {
+fn drain_status(state: &State, node: &Node) -> StepStatus {
     match of_node(state, node).into_iter().find(|condition| condition.kind == DRAINED) {
-        Some(condition) if condition.failed => blocked(state, node, condition.message),
+        Some(condition) if condition.failed => blocked_or_waiting(state, node, condition.message),
         Some(condition) if !condition.status => StepStatus::Waiting(condition.message),
         Some(_) | None if is_needed_as_witness(state, node) => StepStatus::Waiting(format!(
             "waiting for the other node to stop relying on {}",
@@ -462,7 +479,8 @@ fn unhealthy(state: &State, node: &Node, observed: &Observation, now_ms: u64) ->
     } else if let Some(id) = scheduler_on(state, node).filter(|id| !observed.healthy.contains(id)) {
         Some(format!("waiting for scheduler {id} to catch up"))
     } else {
-        unsteady(state, state.tasks_on(name).filter(|task| state.is_daemon_task(task)), now_ms)
+        let daemon_tasks = state.tasks_on(name).filter(|task| state.is_daemon_task(task));
+        first_unsteady_task(state, daemon_tasks, now_ms)
     }
 }
 
@@ -475,22 +493,24 @@ fn degraded(state: &State, running: &Maintenance, now_ms: u64) -> Option<String>
         }
     }
 
-    unsteady(state, running.drained.iter().filter_map(|id| state.task(id)), now_ms)
+    first_unsteady_task(state, running.drained.iter().filter_map(|id| state.task(id)), now_ms)
 }
 
 /// Names a task that should be serving, and hasn't been for its workload's `minReady`.
-fn unsteady<'a>(
+fn first_unsteady_task<'a>(
     state: &State,
     tasks: impl Iterator<Item = &'a Task>,
     now_ms: u64,
 ) -> Option<String> {
     let started_ms = state.maintenance()?.started_ms;
-    for task in tasks.filter(|task| {
+    let should_serve = |task: &&Task| {
         state.is_wanted(&task.id)
             && !task.paused
             && task.suspended.is_none()
             && !state.has_exited(task)
-    }) {
+    };
+
+    for task in tasks.filter(should_serve) {
         let ready_ms = task.observed.last_transition_ms;
         let min_ready = state.workload(&task.id.workload)?.spec.update.min_ready;
         // A task that has been ready since before the maintenance needn't prove itself.

@@ -143,7 +143,8 @@ impl Members {
                 next.current.get_mut(&id).ok_or(unknown)?.address = *address;
             }
             MembershipChange::Remove { unavailable, .. } => {
-                if next.current.remove(&id).ok_or(unknown)?.is_voter {
+                let member = next.current.remove(&id).ok_or(unknown)?;
+                if member.is_voter {
                     next.check_quorum_without(id, unavailable)?;
                 }
                 next.removed.insert(id);

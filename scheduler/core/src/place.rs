@@ -20,7 +20,7 @@ pub mod waiting;
 
 use std::collections::BTreeSet;
 
-pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
+pub(crate) use constraints::{Constraints, SoftRulePenalty, mebibytes};
 pub(crate) use deadline::TimeSlot;
 pub(crate) use draining::{
     Departure, departure, idle_departure, is_crashing, stop_and_move, time_slots, to_drain,
@@ -114,7 +114,7 @@ impl TaskRequirements {
     pub fn of_template(template: &Template) -> TaskRequirements {
         let host_paths = template.containers.iter().flat_map(|container| &container.host_paths);
         TaskRequirements {
-            amounts: effective_requests(template).plus(disk(extra_volume_bytes(template, |_| 0))),
+            amounts: effective_requests(template).plus(disk(total_volume_bytes(template))),
             selector: template.node_selector.clone(),
             restore: None,
             source_node: None,
@@ -163,7 +163,7 @@ impl TaskRequirements {
         let volume_bytes = if pinned.is_some() && keeps_volumes {
             extra_volume_bytes(&spec.template, |name| reserved_bytes(state, task, name))
         } else {
-            extra_volume_bytes(&spec.template, |_| 0)
+            total_volume_bytes(&spec.template)
         };
 
         TaskRequirements {
@@ -221,6 +221,10 @@ fn reserved_bytes(state: &State, task: &TaskId, name: &str) -> u64 {
     volume.map_or(0, |volume| volume.reserved_bytes)
 }
 
+fn total_volume_bytes(template: &Template) -> u64 {
+    template.volumes().map(|volume| volume.reserved_bytes()).fold(0, u64::saturating_add)
+}
+
 /// Returns the disk space that a template's volumes need beyond what each already has reserved.
 fn extra_volume_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
     let volumes = template.volumes();
@@ -271,7 +275,7 @@ fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
 
 /// Checks whether a node can run a task, given the node's `free` resources. This is the part of
 /// [`Constraints::check`] that doesn't depend on which other tasks run there.
-fn feasible_with(
+fn check_feasible_with(
     needs: &TaskRequirements,
     node: &Node,
     free: ResourceAmounts,
@@ -280,9 +284,13 @@ fn feasible_with(
         // Taints and affinity don't keep a task from its volumes: it starts on their node and then
         // migrates.
         Some(pinned) => {
-            check_pinned_node(pinned, node).and_then(|()| check_node_features(needs, node))?
+            check_pinned_node(pinned, node)?;
+            check_node_features(needs, node)?;
         }
-        None => check_schedulable(node).and_then(|()| check_node_matches(needs, node))?,
+        None => {
+            check_schedulable(node)?;
+            check_node_matches(needs, node)?;
+        }
     }
 
     if let Some(restore) = &needs.restore {
@@ -372,7 +380,8 @@ fn check_host_paths(needs: &TaskRequirements, node: &Capabilities) -> Result<(),
         }
 
         let Some(restore) = &needs.restore else { continue };
-        let Some((source, target)) = restore.source.share_at(path).zip(node.share_at(path)) else {
+        let (Some(source), Some(target)) = (restore.source.share_at(path), node.share_at(path))
+        else {
             return Err(PlacementBlocker::NotShared { path: path.clone() });
         };
         if source != target {
@@ -441,7 +450,7 @@ pub(crate) fn check_capacity(
 impl VolumeGroup<'_> {
     /// Whether a node meets the placement constraints of the task that owns these volumes, such as
     /// labels, taints, host paths and size.
-    pub(crate) fn suits(&self, node: &Node) -> bool {
+    pub(crate) fn suits_task(&self, node: &Node) -> bool {
         let Some(spec) = self.spec() else { return true };
         let needs = TaskRequirements {
             floating_ip: Ok(self.floating_ip()),

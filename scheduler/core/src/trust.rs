@@ -279,15 +279,11 @@ impl Enrollment {
         } else {
             None
         };
-        Some(UnapprovedClaims {
-            addresses,
-            labels_or_capacity: !labels_and_capacity.is_empty(),
-            text: other_address
-                .into_iter()
-                .chain(labels_and_capacity)
-                .collect::<Vec<_>>()
-                .join(", "),
-        })
+        let labels_or_capacity = !labels_and_capacity.is_empty();
+        let descriptions: Vec<String> =
+            other_address.into_iter().chain(labels_and_capacity).collect();
+
+        Some(UnapprovedClaims { addresses, labels_or_capacity, text: descriptions.join(", ") })
     }
 }
 

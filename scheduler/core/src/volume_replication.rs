@@ -228,7 +228,7 @@ impl<'a> VolumeGroup<'a> {
     /// Whether this volume group may be moved to `node`.
     pub(crate) fn may_move_to(&self, node: &Node) -> bool {
         let is_wanted =
-            self.destination().map_or_else(|| self.suits(node), |wanted| *wanted == node.name);
+            self.destination().map_or_else(|| self.suits_task(node), |wanted| *wanted == node.name);
         is_wanted && node.is_schedulable() && node.name != self.first().node && self.fits(node)
     }
 

@@ -67,23 +67,17 @@ impl Caller {
         // `clusterctl ui` asks for an operator's rights at most, so that its link can't obtain
         // credentials that outlast it.
         if claim.is_without_admin {
-            identity.spec.roles = identity
-                .spec
-                .roles
-                .into_iter()
-                .map(|binding| RoleBinding { role: binding.role.min(Role::Operator), ..binding })
-                .collect();
+            identity.spec.roles = identity.spec.roles.into_iter().map(at_most_operator).collect();
         }
 
-        let (is_confirmed, is_audited) = Default::default();
         Ok(Caller {
             cluster: cluster.clone(),
             log: log.clone(),
             claim,
             identity,
             share: None,
-            is_confirmed,
-            is_audited,
+            is_confirmed: AtomicBool::new(false),
+            is_audited: AtomicBool::new(false),
         })
     }
 
@@ -118,7 +112,7 @@ impl Caller {
     ///
     /// # Errors
     /// `PERMISSION_DENIED`, naming the object and the role that the call requires.
-    pub fn check_object(&self, object: &str, namespace: Option<&str>) -> Result<(), Status> {
+    pub fn require_access_to(&self, object: &str, namespace: Option<&str>) -> Result<(), Status> {
         let Right::Namespace(role) = self.claim.right else { return Ok(()) };
         let right = if namespace.is_some() { self.claim.right } else { Right::Cluster(role) };
         self.require(right, namespace, &format!("call {} on {object}", self.claim.call))
@@ -262,7 +256,9 @@ impl Caller {
             call: self.claim.call.into(),
             ..entry
         };
-        if !self.identity.spec.grants(Role::Admin, None) {
+
+        let is_cluster_admin = self.identity.spec.grants(Role::Admin, None);
+        if !is_cluster_admin {
             let appended = self.log.append(entry, Quota::Daily).await;
             return appended.map_err(|error| Reason::AuditLogFull.status(error.to_string()));
         }
@@ -274,6 +270,10 @@ impl Caller {
 
         Ok(())
     }
+}
+
+fn at_most_operator(binding: RoleBinding) -> RoleBinding {
+    RoleBinding { role: binding.role.min(Role::Operator), ..binding }
 }
 
 fn identify(cluster: &Cluster, credential: &Credential) -> Result<Identity, Status> {

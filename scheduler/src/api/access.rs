@@ -66,6 +66,11 @@ impl Api {
         self.authorize_locally(objects, detail).await
     }
 
+    /// Checks again that the caller has access, in a call that has been authorized and audited.
+    pub(super) async fn reauthorize(&self) -> Result<(), Status> {
+        self.authorize(&[], "").await
+    }
+
     /// Passes a read barrier, which checks that the caller still has access, unless the call has
     /// passed one.
     pub(super) async fn confirm_caller(&self) -> Result<(), Status> {
@@ -85,7 +90,7 @@ impl Api {
 
         caller.recheck()?;
         for object in objects.iter() {
-            self.check_object(object)?;
+            self.require_access_to(object)?;
         }
         caller.audit(objects, detail).await
     }
@@ -111,11 +116,11 @@ impl Api {
     }
 
     /// Checks that the caller may make this call about `object`, whether or not that exists.
-    pub(super) fn check_object(&self, object: &str) -> Result<(), Status> {
+    pub(super) fn require_access_to(&self, object: &str) -> Result<(), Status> {
         let Some(caller) = self.caller.as_ref().filter(|caller| caller.is_restricted()) else {
             return Ok(());
         };
-        caller.check_object(
+        caller.require_access_to(
             object,
             self.cluster.handle().view(|state| namespace_of(state, object)).as_deref(),
         )

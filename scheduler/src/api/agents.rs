@@ -61,7 +61,7 @@ impl Api {
         task: &str,
         open: fn(&AgentChannels, &NodeName, SocketAddr) -> Result<Channel, Status>,
     ) -> Result<AgentConnection, Status> {
-        self.check_object(&format!("task/{task}"))?;
+        self.require_access_to(&format!("task/{task}"))?;
         self.charge(AGENT_CALL_COST).await;
 
         let (node, address) = self.read(|state| task_node(state, task)).await??;

@@ -55,8 +55,11 @@ pub(super) struct ApplyOptions {
 
 /// Where a request's documents came from, which decides how an error names their fields.
 pub(super) enum Origin {
+    /// YAML or JSON text. An error names the line.
     Text(Vec<Document>),
+    /// A list of messages. An error names the document's position in it.
     Messages,
+    /// A call that writes a single object. Its error stays as it is.
     Single,
 }
 
@@ -75,14 +78,14 @@ impl ApplyService for Api {
     async fn apply(&self, request: Request<wire::ApplyRequest>) -> RpcResult<Self::ApplyStream> {
         let request = request.into_inner();
         let namespace = Some(request.namespace).filter(|name| !name.is_empty());
-        // YAML aliases can expand even a short text, so `u64::MAX` declares the work as long, which
-        // gives it its own thread.
-        let (items, origin) = self
-            .compute(u64::MAX, move || {
-                let (definitions, origin) = read_documents(&request.manifests, request.documents)?;
-                Ok::<_, Status>((origin.check(definitions, namespace.as_deref())?, origin))
-            })
-            .await??;
+        // YAML aliases can expand even a short text, so parsing always gets a thread.
+        let parsing = self.compute_on_thread(move || {
+            let (definitions, origin) = read_documents(&request.manifests, request.documents)?;
+            let items = validate_in_namespace(definitions, namespace.as_deref())
+                .map_err(|errors| origin.combine_errors(errors))?;
+            Ok::<_, Status>((items, origin))
+        });
+        let (items, origin) = parsing.await??;
 
         let options = ApplyOptions {
             write: WriteOptions {
@@ -95,10 +98,10 @@ impl ApplyService for Api {
         // Fail before the stream starts, so that a client tries another scheduler.
         self.authorize_items(&items, &options).await?;
         let api = self.clone();
-        let progress = request.progress;
+        let wants_progress = request.progress;
         Ok(produce(move |out| async move {
-            let (_, results) =
-                api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
+            let progress = if wants_progress { Some(&out) } else { None };
+            let (_, results) = api.apply_all(&items, &origin, options, progress).await?;
             out.report_results(results).await
         }))
     }
@@ -125,7 +128,8 @@ impl Api {
         options: ApplyOptions,
     ) -> Result<(State, Applied), Status> {
         let bytes = definition.encoded_len() as u64;
-        let items = self.compute(bytes, || Origin::Single.check(vec![definition], None)).await??;
+        let items =
+            self.compute(bytes, || validate_documents(vec![definition], &Origin::Single)).await??;
         if let Some(applied) = self.try_update_without_barrier(&items[0], &options).await? {
             return Ok(applied);
         }
@@ -160,12 +164,12 @@ impl Api {
 
         // Even one step is a transaction, as on the ordinary path. A retry may take that path, and
         // its request ID must stand for the same operation.
-        let op = Op::Transaction { steps: vec![self.step(item, options)?] };
+        let op = Op::Transaction { steps: vec![self.write_op(item, options)?] };
         let written =
-            self.write_checked(&before, op, options.write.clone(), Some(precondition)).await?;
+            self.write_authorized(&before, op, options.write.clone(), Some(precondition)).await?;
         let Ok((state, Reply::Transaction { mut replies })) = written else { return Ok(None) };
 
-        let applied = self.result((&before, &state), item, replies.remove(0), Vec::new())?;
+        let applied = self.render_result(&before, &state, item, replies.remove(0), Vec::new())?;
         Ok(Some((state, applied)))
     }
 
@@ -176,18 +180,12 @@ impl Api {
         options: &ApplyOptions,
     ) -> Result<(), Status> {
         self.read_barrier().await?;
-        // A declarative object, such as a namespace or a user, needs the right of its kind's `Put`
-        // call. A kind without such a call is for cluster admins only.
+
+        // A declarative object, such as a namespace or a user, needs a right beyond the call's own.
         for item in items {
             let Checked::Object(object) = &item.object else { continue };
-            let put_call = format!("put{}", object.spec.kind());
-            let right = access::calls()
-                .find(|(call, _)| call.eq_ignore_ascii_case(&put_call))
-                .map(|(_, right)| right);
-            self.require(
-                right.unwrap_or(Right::Cluster(Role::Admin)),
-                &format!("apply {}", object.key()),
-            )?;
+            let right = put_right(object.spec.kind());
+            self.require(right, &format!("apply {}", object.key()))?;
         }
 
         let objects: Vec<_> = items.iter().map(|item| item.change().to_string()).collect();
@@ -207,31 +205,19 @@ impl Api {
         progress: Option<&Sender<wire::ApplyResponse>>,
     ) -> Result<(State, Vec<Applied>), Status> {
         options.write.check()?;
-        let mut warnings = vec![Vec::new(); items.len()];
-        if !options.write.validate_only || options.pull {
-            self.pull_images(items, progress, &mut warnings)
-                .await
-                .map_err(|error| origin.error(vec![error]))?;
-        }
-
-        self.check_on_nodes(&self.stale_snapshot(), items, &mut warnings)
-            .await
-            .map_err(|errors| origin.error(errors))?;
-
-        // An object must be written after those that it refers to: secrets first, workloads last.
-        // `order` has the index in `items` of each step of the transaction.
-        let mut order: Vec<usize> = (0..items.len()).collect();
-        order.sort_by_key(|i| (!items[*i].is_secret(), items[*i].workload().is_some()));
-        let steps =
-            order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
-        let op = Op::Transaction { steps };
-
-        // The pulls may have taken long, so check that the caller still has access.
-        self.authorize(&[], "").await?;
         let is_dry_run = options.write.validate_only;
+        let mut warnings = self.pull_and_check(items, origin, &options, progress).await?;
+
+        let order = write_order(items);
+        let steps = order.iter().map(|&i| self.write_op(&items[i], &options));
+        let transaction = Op::Transaction { steps: steps.collect::<Result<_, _>>()? };
+
+        // The pulls may have taken long, and the caller's access may have been revoked meanwhile.
+        self.reauthorize().await?;
+
         let mut before = self.stale_snapshot();
-        // A dry run skips the steps that precede the write, so its copy of the state pretends that
-        // they have happened.
+        // A dry run reassigns no volumes and may have pulled no images, so its copy of the state
+        // pretends that it has.
         if is_dry_run {
             assume_reassigned(&mut before, &options.reassigned);
             for (i, workload) in workloads(items) {
@@ -239,34 +225,53 @@ impl Api {
             }
         }
 
-        let written = self.write_checked(&before, op, options.write, None).await?;
-        let (state, reply) = written.map_err(|refusal| origin.write_error(refusal, &order))?;
-        let Reply::Transaction { replies } = reply else {
-            return Err(Status::internal("the transaction has no replies"));
-        };
-
-        // Put the replies back in the order of `items`.
-        let mut replies: Vec<_> = order.into_iter().zip(replies).collect();
-        replies.sort_by_key(|(i, _)| *i);
+        let precondition = None;
+        let written =
+            self.write_authorized(&before, transaction, options.write, precondition).await?;
+        let (after, reply) = written.map_err(|refusal| origin.write_error(refusal, &order))?;
+        let replies = replies_by_item(reply, order)?;
         if is_dry_run {
-            self.audit_guesses(items, &replies).await?;
+            self.audit_revealed_secrets(items, &replies).await?;
         }
 
-        let result = |((i, reply), warnings): ((usize, _), _)| {
-            self.result((&before, &state), &items[i], reply, warnings)
-        };
-        let results = replies.into_iter().zip(warnings).map(result).collect::<Result<_, _>>()?;
-        Ok((state, results))
+        let mut results = Vec::new();
+        for ((item, reply), warnings) in items.iter().zip(replies).zip(warnings) {
+            results.push(self.render_result(&before, &after, item, reply, warnings)?);
+        }
+        Ok((after, results))
     }
 
-    /// A dry run that leaves a secret unchanged confirms its values.
-    async fn audit_guesses(
+    /// Pulls the items' images, and has nodes check their containers. A dry run pulls only with
+    /// [`ApplyOptions::pull`]. Returns the warnings of each item.
+    async fn pull_and_check(
         &self,
         items: &[Item],
-        replies: &[(usize, Reply)],
+        origin: &Origin,
+        options: &ApplyOptions,
+        progress: Option<&Sender<wire::ApplyResponse>>,
+    ) -> Result<Vec<Vec<String>>, Status> {
+        let mut warnings = vec![Vec::new(); items.len()];
+        if !options.write.validate_only || options.pull {
+            self.pull_images(items, progress, &mut warnings)
+                .await
+                .map_err(|error| origin.combine_errors(vec![error]))?;
+        }
+
+        self.check_on_nodes(&self.stale_snapshot(), items, &mut warnings)
+            .await
+            .map_err(|errors| origin.combine_errors(errors))?;
+        Ok(warnings)
+    }
+
+    /// Audits the secrets that a dry run leaves unchanged, because that confirms their values to
+    /// the caller.
+    async fn audit_revealed_secrets(
+        &self,
+        items: &[Item],
+        replies: &[Reply],
     ) -> Result<(), Status> {
-        for (i, reply) in replies {
-            if let Checked::Secret(CheckedSecret { id, .. }) = &items[*i].object
+        for (item, reply) in items.iter().zip(replies) {
+            if let Checked::Secret(CheckedSecret { id, .. }) = &item.object
                 && id.kind == SecretKind::Secret
                 && matches!(reply, Reply::Secret { change: WorkloadChange::Unchanged, .. })
             {
@@ -288,16 +293,19 @@ impl Api {
         let mut already_pulled = Vec::new();
         for (i, CheckedWorkload { name, spec, .. }) in workloads(items) {
             for (position, container) in spec.template.containers.iter().enumerate() {
-                let wanted @ (image, _) = (&container.image, container.image_pull_policy);
+                let image = &container.image;
+                let wanted = (image, container.image_pull_policy);
                 if already_pulled.contains(&wanted) || !needs_pull(&state, container) {
                     continue;
                 }
 
-                let field = || format!("{}.image", spec.template.container_path(position));
-                let pulled = self.ensure_image(name.namespace(), container, progress).await;
-                warnings[i]
-                    .extend(pulled.map_err(|status| (i, pull_error(status, &field(), image)))?);
-
+                match self.ensure_image(name.namespace(), container, progress).await {
+                    Ok(warning) => warnings[i].extend(warning),
+                    Err(status) => {
+                        let field = format!("{}.image", spec.template.container_path(position));
+                        return Err((i, pull_error(status, &field, image)));
+                    }
+                }
                 already_pulled.push(wanted);
             }
         }
@@ -334,7 +342,7 @@ impl Api {
     }
 
     /// Returns the operation that writes one document.
-    fn step(&self, item: &Item, options: &ApplyOptions) -> Result<Op, Status> {
+    fn write_op(&self, item: &Item, options: &ApplyOptions) -> Result<Op, Status> {
         let op = match &item.object {
             Checked::Workload(workload) => {
                 let CheckedWorkload { name, labels, mut spec } = CheckedWorkload::clone(workload);
@@ -359,19 +367,20 @@ impl Api {
 
     /// Builds the API's result for one item from its reply, and from the states before and after
     /// the write. `check_warnings` come from the pulls and the nodes' checks.
-    fn result(
+    fn render_result(
         &self,
-        (before, state): (&State, &State),
+        before: &State,
+        after: &State,
         item: &Item,
         reply: Reply,
         check_warnings: Vec<String>,
     ) -> Result<Applied, Status> {
         Ok(match (&item.object, reply) {
             (Checked::Workload(workload), Reply::Workload { change, warnings }) => {
-                let previous =
-                    before.workload(&workload.name).filter(|_| change == WorkloadChange::Updated);
+                let is_update = change == WorkloadChange::Updated;
+                let previous = if is_update { before.workload(&workload.name) } else { None };
                 Applied::Workload(wire::PutWorkloadResponse {
-                    workload: Some(self.written(state, &workload.name)?),
+                    workload: Some(self.written(after, &workload.name)?),
                     change: render_change(change),
                     previous: previous.map(|old| dray_api::spec::write(old.spec.clone())),
                     warnings: [warnings, check_warnings].concat(),
@@ -382,12 +391,12 @@ impl Api {
                 let change = render_change(change);
                 match id.kind {
                     SecretKind::Config => Applied::Config(wire::PutConfigResponse {
-                        config: Some(self.written(state, &key)?),
+                        config: Some(self.written(after, &key)?),
                         change,
                         effects,
                     }),
                     _ => Applied::Secret(wire::PutSecretResponse {
-                        secret: Some(self.written(state, &key)?),
+                        secret: Some(self.written(after, &key)?),
                         change,
                         effects,
                     }),
@@ -426,13 +435,43 @@ impl Item {
         }
     }
 
-    fn is_secret(&self) -> bool {
-        matches!(self.object, Checked::Secret(_))
-    }
-
     pub(super) fn workload(&self) -> Option<&CheckedWorkload> {
         if let Checked::Workload(workload) = &self.object { Some(workload) } else { None }
     }
+}
+
+/// Returns the right that a kind's `Put` call needs. A kind without such a call is for cluster
+/// admins only.
+fn put_right(kind: &str) -> Right {
+    let put_call = format!("put{kind}");
+    match access::calls().find(|(call, _)| call.eq_ignore_ascii_case(&put_call)) {
+        Some((_, right)) => right,
+        None => Right::Cluster(Role::Admin),
+    }
+}
+
+/// Returns the positions of `items` in the order in which they are written. An object must be
+/// written after those that it refers to.
+fn write_order(items: &[Item]) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..items.len()).collect();
+    order.sort_by_key(|&i| match items[i].object {
+        Checked::Secret(_) => 0,
+        Checked::Object(_) => 1,
+        Checked::Workload(_) => 2,
+    });
+    order
+}
+
+/// Takes the reply of a transaction whose steps follow [`write_order`], and returns one reply per
+/// item, in the items' own order.
+fn replies_by_item(reply: Reply, order: Vec<usize>) -> Result<Vec<Reply>, Status> {
+    let Reply::Transaction { replies } = reply else {
+        return Err(Status::internal("the transaction has no replies"));
+    };
+
+    let mut numbered: Vec<(usize, Reply)> = order.into_iter().zip(replies).collect();
+    numbered.sort_by_key(|(i, _)| *i);
+    Ok(numbered.into_iter().map(|(_, reply)| reply).collect())
 }
 
 /// Whether applying a workload may have a node pull an image, or check a container or a port.
@@ -454,24 +493,16 @@ fn workloads(items: &[Item]) -> impl Iterator<Item = (usize, &CheckedWorkload)> 
 }
 
 impl Origin {
-    pub(super) fn check(
-        &self,
-        definitions: Vec<Definition>,
-        namespace: Option<&str>,
-    ) -> Result<Vec<Item>, Status> {
-        check(definitions, namespace).map_err(|errors| self.error(errors))
-    }
-
     /// Combines the errors of documents into one that names their fields. An error that isn't about
     /// a document, such as a lost leader, is returned as it is.
-    fn error(&self, mut errors: Vec<DocumentError>) -> Status {
+    fn combine_errors(&self, mut errors: Vec<DocumentError>) -> Status {
         // A call that writes a single object has no documents to name, so its error also stays as
         // it is.
-        let passed_through = errors
-            .iter()
-            .position(|(_, status)| matches!(self, Origin::Single) || is_about_cluster(status));
-        if let Some(passed_through) = passed_through {
-            return errors.swap_remove(passed_through).1;
+        let is_single = matches!(self, Origin::Single);
+        let passes_through = |(_, status): &DocumentError| is_single || is_about_cluster(status);
+        if let Some(position) = errors.iter().position(passes_through) {
+            let (_, status) = errors.swap_remove(position);
+            return status;
         }
 
         let mut violations = Vec::new();
@@ -501,7 +532,7 @@ impl Origin {
     /// `order`.
     fn write_error(&self, refusal: Refusal, order: &[usize]) -> Status {
         let Refusal::Transaction { refusals } = refusal else { return refusal_status(refusal) };
-        self.error(
+        self.combine_errors(
             refusals
                 .into_iter()
                 .map(|(step, refusal)| (order[step], refusal_status(refusal)))
@@ -578,18 +609,19 @@ fn read_documents(
         return Err(invalid("documents", "must be empty if `manifests` is set"));
     }
 
-    let (definitions, origin): (Vec<_>, _) = if messages.is_empty() {
+    let mut definitions = Vec::new();
+    let origin = if messages.is_empty() {
         let documents = parse_text(text)?;
-        (
-            documents.iter().map(|document| document.definition.clone()).collect(),
-            Origin::Text(documents),
-        )
+        definitions.extend(documents.iter().map(|document| document.definition.clone()));
+        Origin::Text(documents)
     } else {
-        let object = |(i, document): (usize, wire::Document)| {
-            document.object.ok_or_else(|| invalid(&format!("documents[{i}]"), "is empty"))
-        };
-        (messages.into_iter().enumerate().map(object).collect::<Result<_, _>>()?, Origin::Messages)
+        for (i, message) in messages.into_iter().enumerate() {
+            let empty_error = || invalid(&format!("documents[{i}]"), "is empty");
+            definitions.push(message.object.ok_or_else(empty_error)?);
+        }
+        Origin::Messages
     };
+
     if !(1..=DOCUMENTS_MAX).contains(&definitions.len()) {
         return Err(invalid("manifests", format!("must have from 1 to {DOCUMENTS_MAX} documents")));
     }
@@ -613,25 +645,38 @@ fn parse_text(text: &str) -> Result<Vec<Document>, Status> {
     Err(with_line(ValidationError { violations }.into(), Some(line)))
 }
 
-/// Validates documents, as far as that needs no cluster.
-fn check(
+/// Validates documents, as far as that needs no cluster. `origin` words the errors.
+pub(super) fn validate_documents(
+    definitions: Vec<Definition>,
+    origin: &Origin,
+) -> Result<Vec<Item>, Status> {
+    validate_in_namespace(definitions, None).map_err(|errors| origin.combine_errors(errors))
+}
+
+/// Validates documents for a request that may name a `namespace` for them. Returns the errors of
+/// all documents.
+fn validate_in_namespace(
     definitions: Vec<Definition>,
     namespace: Option<&str>,
 ) -> Result<Vec<Item>, Vec<DocumentError>> {
     let mut items = Vec::new();
     let mut errors = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen: BTreeSet<String> = BTreeSet::new();
     for (i, mut definition) in definitions.into_iter().enumerate() {
         let qualified = manifest::qualify(&mut definition, namespace);
         let (kind, wire::Metadata { name, etag, .. }) = identify(&definition);
-        let object = format!("{kind}/{name}");
+        let key = format!("{kind}/{name}");
         let etag = etag.clone();
+
         match qualified.and_then(|()| manifest::check(definition)) {
-            Ok(_) if !seen.insert(object.clone()) => {
-                errors.push((i, invalid("metadata.name", format!("{object} is defined twice"))))
+            Err(error) => errors.push((i, error.into())),
+            Ok(_) if seen.contains(&key) => {
+                errors.push((i, invalid("metadata.name", format!("{key} is defined twice"))));
             }
-            Ok(object) => items.push(Item { object, etag }),
-            Err(invalid) => errors.push((i, invalid.into())),
+            Ok(object) => {
+                seen.insert(key);
+                items.push(Item { object, etag });
+            }
         }
     }
 

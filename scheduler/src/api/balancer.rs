@@ -78,18 +78,18 @@ impl BalancerService for Api {
                 let plan = balance::balance(state, &loads, now_ms, trigger);
                 (render_plan(state, &loads, &plan), plan.migrations)
             });
-        let (response, chosen) = planned.await;
+        let (rendered_plan, chosen) = planned.await;
 
         let options = WriteOptions { request_id, validate_only };
-        let started = self
-            .start_migrations(Op::Rebalance { trigger, chosen: chosen.clone() }, options)
-            .await?;
+        let op = Op::Rebalance { trigger, chosen: chosen.clone() };
+        let started = self.start_migrations(op, options).await?;
+
         let state = self.stale_snapshot();
         let migrations = started
             .into_iter()
             .map(|migration| render_planned(&state, &chosen, migration))
             .collect();
-        Ok(Response::new(wire::RebalanceResponse { migrations, ..response }))
+        Ok(Response::new(wire::RebalanceResponse { migrations, ..rendered_plan }))
     }
 
     async fn list_task_usage(
@@ -101,26 +101,24 @@ impl BalancerService for Api {
         let named_nodes: BTreeSet<NodeName> =
             nodes.iter().map(|node| parse_field(node, "nodes")).collect::<Result<_, _>>()?;
         if let Some(name) = &workload {
-            self.check_object(&format!("workload/{name}"))?;
+            self.require_access_to(&format!("workload/{name}"))?;
         }
 
         // `None` means that the caller may see all namespaces.
         let visible = self.namespaces();
+        let selects_node = |node: &NodeName| named_nodes.is_empty() || named_nodes.contains(node);
+        let selects_task = |task: &TaskId| {
+            workload.as_ref().is_none_or(|name| task.workload == *name)
+                && visible.as_ref().is_none_or(|namespaces| namespaces.contains(task.namespace()))
+        };
+
         self.read_barrier().await?;
         let detail = UsageDetail::HistoriesOf(&named_nodes);
         let items = with_metrics(&self.cluster, detail, |state, metrics, now_ms| {
             let mut items = Vec::new();
-            for node in state
-                .nodes()
-                .keys()
-                .filter(|node| named_nodes.is_empty() || named_nodes.contains(*node))
-            {
+            for node in state.nodes().keys().filter(|node| selects_node(node)) {
                 for (task, history) in metrics.tasks_on(state, node, now_ms) {
-                    let is_selected = workload.as_ref().is_none_or(|name| task.workload == *name);
-                    let is_visible = visible
-                        .as_ref()
-                        .is_none_or(|namespaces| namespaces.contains(task.namespace()));
-                    if is_selected && is_visible {
+                    if selects_task(task) {
                         items.push(render_task(state, node, task, history));
                     }
                 }
@@ -128,6 +126,7 @@ impl BalancerService for Api {
             items
         })
         .await;
+
         Ok(Response::new(wire::ListTaskUsageResponse { items }))
     }
 
@@ -155,7 +154,7 @@ impl BalancerService for Api {
     ) -> RpcResult<wire::ExplainResponse> {
         let subject =
             request.into_inner().subject.ok_or_else(|| invalid("subject", "is required"))?;
-        self.check_object(&match &subject {
+        self.require_access_to(&match &subject {
             Subject::Task(name) => format!("task/{name}"),
             Subject::Node(name) => format!("node/{name}"),
         })?;

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use dray_model::Node;
 use dray_model::checkpoint::{Checkpoint, CheckpointOrigin};
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::spec::Labels;
@@ -104,7 +105,7 @@ impl CheckpointService for Api {
         request: Request<wire::ExportCheckpointRequest>,
     ) -> RpcResult<Self::ExportCheckpointStream> {
         let name: CheckpointName = parse_field(&request.into_inner().name, "name")?;
-        self.check_object(&format!("checkpoint/{name}"))?;
+        self.require_access_to(&format!("checkpoint/{name}"))?;
         let (node, address, digest) =
             self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
         self.audit_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
@@ -230,14 +231,12 @@ fn export_source(
     name: &CheckpointName,
 ) -> Result<(NodeName, SocketAddr, String), Refusal> {
     let checkpoint = restorable(state, name)?;
-    let best = checkpoint
-        .holders
-        .iter()
-        .filter_map(|name| state.node(name))
-        .filter(|node| node.is_ready())
-        .min_by_key(|node| {
-            chain(state, checkpoint).filter(|link| !link.holders.contains(&node.name)).count()
-        });
+    let missing_files = |node: &Node| {
+        chain(state, checkpoint).filter(|link| !link.holders.contains(&node.name)).count()
+    };
+
+    let holders = checkpoint.holders.iter().filter_map(|name| state.node(name));
+    let best = holders.filter(|node| node.is_ready()).min_by_key(|node| missing_files(node));
     let Some(node) = best else {
         return Err(Refusal::CheckpointUnavailable {
             name: name.clone(),

@@ -10,7 +10,7 @@ use dray_scheduler_core::{Op, Reply, State};
 use tonic::{Request, Response, Status};
 use wire::cluster_service_server::ClusterService;
 
-use super::error::parse_field;
+use super::error::parse_optional;
 use super::kind::text;
 use super::stream::ResponseStream;
 use super::{Api, WriteOptions};
@@ -46,15 +46,7 @@ impl ClusterService for Api {
             cluster_version: state.cluster_version().number(),
             cluster_id: state.identity().cluster().map(|id| id.to_string()).unwrap_or_default(),
             generation: state.identity().generation(),
-            hold: state.identity().hold().map(|hold| wire::ClusterHold {
-                since: from_ms(hold.since_ms),
-                nodes: hold
-                    .nodes
-                    .iter()
-                    .map(|(node, seen)| (node.to_string(), seen.index))
-                    .collect(),
-                missing_nodes: state.missing_nodes().into_iter().map(Into::into).collect(),
-            }),
+            hold: render_hold(&state),
         }))
     }
 
@@ -70,7 +62,7 @@ impl ClusterService for Api {
         &self,
         request: Request<wire::AddSchedulerRequest>,
     ) -> RpcResult<wire::SchedulerStatus> {
-        let status = self.add(request.into_inner()).await?;
+        let status = self.add_member(request.into_inner()).await?;
         Ok(Response::new(render_scheduler(&self.stale_snapshot(), status)))
     }
 
@@ -108,7 +100,7 @@ impl ClusterService for Api {
     ) -> RpcResult<wire::ResumeClusterResponse> {
         let wire::ResumeClusterRequest { request_id, validate_only, ignore_missing_nodes, etag } =
             request.into_inner();
-        let etag = (!etag.is_empty()).then(|| parse_field(&etag, "etag")).transpose()?;
+        let etag = parse_optional(&etag, "etag")?;
         let op = Op::ResumeCluster { ignore_missing_nodes, etag };
         let (state, reply) = self.write(op, WriteOptions { request_id, validate_only }).await?;
         let Reply::Resumed { differences, missing_nodes, etag } = reply else {
@@ -126,6 +118,15 @@ impl ClusterService for Api {
             missing_nodes: missing_nodes.into_iter().map(Into::into).collect(),
         }))
     }
+}
+
+fn render_hold(state: &State) -> Option<wire::ClusterHold> {
+    let hold = state.identity().hold()?;
+    Some(wire::ClusterHold {
+        since: from_ms(hold.since_ms),
+        nodes: hold.nodes.iter().map(|(node, seen)| (node.to_string(), seen.index)).collect(),
+        missing_nodes: state.missing_nodes().into_iter().map(Into::into).collect(),
+    })
 }
 
 fn render_scheduler(state: &State, status: VoterStatus) -> wire::SchedulerStatus {

@@ -62,21 +62,22 @@ impl ComposeService for Api {
             None => WAIT_TIMEOUT_DEFAULT,
         };
 
-        // `u64::MAX` declares the work as long, which gives it its own thread.
-        let converted = self.compute(u64::MAX, move || request::convert(request)).await??;
+        let converted = self.compute_on_thread(move || request::convert(request)).await??;
+
         // Check the caller's access to the namespace first, because the errors of the later checks
         // reveal what is in it.
         let state = self.snapshot().await?;
-        self.check_object(&key("namespace", &converted.name))?;
+        self.require_access_to(&key("namespace", &converted.name))?;
 
-        let planning = self.compute(u64::MAX, move || {
+        let planning = self.compute_on_thread(move || {
             let project = CheckedProject::new(converted, documents, &state, is_dry_run)?;
             let volumes = VolumePlan::new(&project, &state)?;
             Ok::<_, Status>((Arc::new(project), volumes))
         });
         let (project, volumes) = planning.await??;
 
-        // A call has one audit entry, which must also name what the reassignments touch.
+        // Only a call's first authorization writes an audit entry, so that one must also name what
+        // the volumes' reassignments touch. The second checks the rights that the items need.
         let write = WriteOptions::idempotent(is_dry_run);
         let mut objects = volumes.objects();
         objects.extend(project.items.iter().map(|item| item.change().to_string()));
@@ -143,7 +144,8 @@ impl Deployment {
             if let Some(Applied::Workload(response)) = results.last_mut()
                 && let Some(workload) = &mut response.workload
             {
-                if self.project.service(position).is_some() {
+                let is_compose_service = self.project.service(position).is_some();
+                if is_compose_service {
                     self.rerun_if_failed(workload).await?;
                 }
                 applied.push(workload.clone());
@@ -178,7 +180,7 @@ impl Deployment {
 
         match tokio::time::timeout(self.timeout, applying).await {
             Ok(Ok((_, results))) => Ok(results),
-            Ok(Err(status)) => Err(self.project.locate(status, first)),
+            Ok(Err(status)) => Err(self.project.locate_error(status, first)),
             Err(_) => Err(Reason::WaitTimeout.status("timed out pulling and checking the images")),
         }
     }

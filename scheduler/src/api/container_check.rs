@@ -48,24 +48,14 @@ impl Api {
         name: &WorkloadName,
         template: &Template,
     ) -> Result<Vec<String>, Status> {
-        let checks: Vec<_> = template
-            .containers
-            .iter()
-            .map(|container| prepare_check(state, name, container))
-            .collect();
-        // A container that needs no check yields `None`. One that no node answers for in time
-        // yields a warning.
-        let responses = checks.into_iter().map(|check| async {
-            let check = check?;
-            self.charge(AGENT_CALL_COST).await;
-            let response = timeout(CHECK_TIMEOUT, self.query_holders(check)).await;
-            Some(response.ok().flatten().unwrap_or_else(unchecked))
-        });
+        let mut checks = Vec::new();
+        for container in &template.containers {
+            checks.push(self.run_check(prepare_check(state, name, container)));
+        }
 
         let mut violations = Vec::new();
         let mut warnings = Vec::new();
-        for (i, response) in join_all(responses).await.into_iter().enumerate() {
-            let response = response.unwrap_or_default();
+        for (i, response) in join_all(checks).await.into_iter().enumerate() {
             warnings.extend(response.warnings);
             violations.extend(response.violations.into_iter().map(|found| Violation {
                 field: format!("{}.{}", template.container_path(i), found.field),
@@ -73,7 +63,20 @@ impl Api {
             }));
         }
 
-        check_violations(violations).map(|()| warnings)
+        check_violations(violations)?;
+        Ok(warnings)
+    }
+
+    /// Has a node check one container. Without a `check`, the response is empty. If no node answers
+    /// in time, it has a warning.
+    async fn run_check(&self, check: Option<ContainerCheck>) -> CheckContainerResponse {
+        let Some(check) = check else { return CheckContainerResponse::default() };
+
+        self.charge(AGENT_CALL_COST).await;
+        match timeout(CHECK_TIMEOUT, self.query_holders(check)).await {
+            Ok(Some(response)) => response,
+            Ok(None) | Err(_) => unchecked(),
+        }
     }
 
     /// Asks the nodes that hold a container's image whether the container can start, with staggered
@@ -91,14 +94,15 @@ impl Api {
             });
         }
 
-        loop {
-            match requests.next().await? {
+        while let Some(result) = requests.next().await {
+            match result {
                 Ok(response) => return Some(response.into_inner()),
                 Err(status) => {
                     tracing::debug!("a node failed to check a container: {}", status.message())
                 }
             }
         }
+        None
     }
 }
 

@@ -70,7 +70,7 @@ impl ContainerService for Api {
             return Err(missing("start"));
         };
         if start.to.parse::<Ipv4Addr>().is_err() {
-            self.check_object(&format!("task/{}", start.to))?;
+            self.require_access_to(&format!("task/{}", start.to))?;
         }
 
         let task = self.read(|state| resolve_task(state, &start.to)).await??.to_string();
@@ -124,7 +124,7 @@ impl ContainerService for Api {
     ) -> RpcResult<wire::SignalResponse> {
         let mut request = request.into_inner();
         let object = format!("task/{}", request.task);
-        self.check_object(&object)?;
+        self.require_access_to(&object)?;
 
         let task: TaskId = parse_field(&request.task, "task")?;
         let number =
@@ -179,7 +179,7 @@ impl ContainerService for Api {
         }
 
         for name in names.iter() {
-            self.check_object(&format!("task/{name}"))?;
+            self.require_access_to(&format!("task/{name}"))?;
         }
 
         let by_node = self.read(|state| running_by_node(state, names, visible.as_ref())).await??;
@@ -224,7 +224,7 @@ impl ContainerService for Api {
 
         let agent = self.connect_audited(task, "Commit", format!("to image {reference}")).await?;
         let image = agent.unwrap_response(agent.containers().commit_image(request).await)?;
-        self.announce_as(&reference, agent.node, image, None).await.map(Response::new)
+        self.record_image_as(&reference, agent.node, image, None).await.map(Response::new)
     }
 }
 

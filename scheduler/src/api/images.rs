@@ -82,26 +82,29 @@ impl ImageService for Api {
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
 
         self.authorize_images(start.names.iter().chain([&start.name]), "").await?;
-        let receiver = self.read(receiver).await?;
-        let (node, address) = receiver
+        let (node, address) = self
+            .read(receiver)
+            .await?
             .ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
+
         // The node sees a failed upload only as a stream that ends early, so the client's error is
         // kept separately.
         let (messages, upload_error) = stream::forward_until_error(first, archive, |_| Ok(()));
         let response = self.agents.stream_client(&node, address)?.import_image(messages).await;
         let response = upload_error.finish(response, &node)?;
 
-        self.read(|state| check_names(state, &start, &response.images)).await?.map_err(
-            |problem| {
-                Status::failed_precondition(format!(
-                    "failed to import the archive: {node} returned {problem}"
-                ))
-            },
-        )?;
+        let checked = self.read(|state| check_names(state, &start, &response.images)).await?;
+        if let Err(problem) = checked {
+            return Err(Status::failed_precondition(format!(
+                "failed to import the archive: {node} returned {problem}"
+            )));
+        }
 
         let mut items = Vec::new();
         for image in response.images {
-            items.push(self.announce(node.clone(), image, None).await?);
+            // An import counts against no namespace's quota.
+            let pulled_for = None;
+            items.push(self.record_image(node.clone(), image, pulled_for).await?);
         }
 
         Ok(Response::new(wire::ImportImageResponse { items }))
@@ -120,7 +123,7 @@ impl ImageService for Api {
 
         let tagged =
             agent.tag(tagged).await.map_err(|status| agent_error(&status, &node))?.into_inner();
-        self.announce_as(&target, node, tagged, None).await.map(Response::new)
+        self.record_image_as(&target, node, tagged, None).await.map(Response::new)
     }
 
     async fn inspect_image(
@@ -228,7 +231,7 @@ impl Api {
     /// Records in the Raft log a container image that `node` created, under the name the user
     /// requested. Rejects any other name, because the node could otherwise overwrite arbitrary
     /// images.
-    pub(super) async fn announce_as(
+    pub(super) async fn record_image_as(
         &self,
         wanted: &str,
         node: NodeName,
@@ -240,11 +243,11 @@ impl Api {
                 format!("{node} returned image {:?} instead of {wanted}", image.reference);
             return Err(Status::internal(message));
         }
-        self.announce(node, image, pulled_for).await
+        self.record_image(node, image, pulled_for).await
     }
 
     /// Records in the Raft log that `node` holds a container image that a user imported.
-    pub(super) async fn announce(
+    pub(super) async fn record_image(
         &self,
         node: NodeName,
         image: StoredImage,
@@ -360,28 +363,27 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
         return warnings;
     };
 
-    for container in template
-        .containers
-        .iter()
-        .filter(|container| container.image_pull_policy != PullPolicy::Never)
-    {
+    for container in &template.containers {
         let reference = container.image.clone();
-        if state.image(&reference).is_none() {
-            warnings.push(format!(
-                "image {reference} would be pulled; a dry run does not check that it exists"
-            ));
-
-            let digest =
-                reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
-            let op = Op::ImportImage(ImportedImage {
-                node: node.clone(),
-                reference,
-                digest,
-                size_bytes: 0,
-                charge: None,
-            });
-            apply(state, state.applied() + 1, &Command::new(unix_ms(), op));
+        if container.image_pull_policy == PullPolicy::Never || state.image(&reference).is_some() {
+            continue;
         }
+
+        warnings.push(format!(
+            "image {reference} would be pulled; a dry run does not check that it exists"
+        ));
+
+        // Apply the command that a pull would write, with placeholders for what only it finds out.
+        let digest = reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
+        let op = Op::ImportImage(ImportedImage {
+            node: node.clone(),
+            reference,
+            digest,
+            size_bytes: 0,
+            charge: None,
+        });
+        let next_index = state.applied() + 1;
+        apply(state, next_index, &Command::new(unix_ms(), op));
     }
 
     warnings

@@ -17,7 +17,7 @@ use tonic::{Request, Status};
 use wire::apply_response::Message;
 use wire::ingress_service_server::IngressService;
 
-use super::apply::{ApplyOptions, Origin};
+use super::apply::{ApplyOptions, Origin, validate_documents};
 use super::kind::{Kind, View, reads, render_conditions};
 use super::stream::{ResponseStream, produce};
 use super::{Api, WriteOptions};
@@ -41,9 +41,9 @@ impl IngressService for Api {
         let validate_only = request.validate_only;
         let state = self.snapshot().await?;
         let definitions =
-            self.compute(u64::MAX, move || objects::definitions(&state, &request)).await??;
+            self.compute_on_thread(move || objects::definitions(&state, &request)).await??;
 
-        let mut items = Origin::Single.check(definitions.clone(), None)?;
+        let mut items = validate_documents(definitions.clone(), &Origin::Single)?;
         // The namespace and the routes secret are included only if they were missing. They must not
         // replace ones that have been created since.
         for (item, definition) in items.iter_mut().zip(&definitions) {

@@ -63,16 +63,12 @@ impl Kind for wire::IpPool {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let held =
             floating_ips::holders(state).into_iter().filter(|(address, _)| spec.contains(*address));
+        let nodes_on_network =
+            state.nodes().values().filter(|node| node.info.capabilities.is_on(spec.network));
 
         let status = wire::IpPoolStatus {
             size: count(spec.hosts().count()),
-            nodes: count(
-                state
-                    .nodes()
-                    .values()
-                    .filter(|node| node.info.capabilities.is_on(spec.network))
-                    .count(),
-            ),
+            nodes: count(nodes_on_network.count()),
             tasks: held.map(|(address, task)| (address.to_string(), task.to_string())).collect(),
         };
 

@@ -39,42 +39,29 @@ impl JoinService for Joins {
     /// the token is for a scheduler, this also adds the machine's scheduler to the cluster.
     async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
         let cluster = &self.api.cluster;
-        let JoinRequest { secret, name, request, scheduler_address } = request.into_inner();
+        let JoinRequest { secret, name, request: signing_request, scheduler_address } =
+            request.into_inner();
         let (id, hash) = identify(&secret);
-        // This scheduler may not have applied the token's creation yet, so it looks again after a
-        // read barrier. Anybody can cause that, so only a few such calls may wait at a time.
-        if cluster.handle().view(|state| find_token(state, &id, &hash)).is_err() {
-            let Ok(_permit) = self.catch_ups.try_acquire() else {
-                return Err(
-                    Reason::Overloaded.status("too many joins with unknown tokens; try again")
-                );
-            };
-            find_token(&self.api.snapshot().await?, &id, &hash)?;
-        }
+        self.check_token(&id, &hash).await?;
 
         let node: NodeName = parse_field(&name, "name")?;
-        let key = requested_key(&request)
+        let key = requested_key(&signing_request)
             .map_err(|_| invalid("request", "must be signed by a P-256 key"))?;
         let join = TrustChange::Join { token: id.clone(), node: node.clone(), key: key.id() };
         let (state, _) = self.api.write(Op::ChangeTrust(join), WriteOptions::default()).await?;
-        let labels = state
-            .trust()
-            .nodes
-            .get(&node)
-            .map(|enrollment| enrollment.labels.clone())
-            .unwrap_or_default();
 
-        let scheduler = find_token(&state, &id, &hash)?.used_by.and_then(|used| used.scheduler_id);
-        let scheduler = scheduler.map(|id| self.setup(&state, id)).transpose()?;
+        // If the token is for a scheduler, the write has recorded that scheduler's ID in it.
+        let token = find_token(&state, &id, &hash)?;
+        let scheduler = match token.used_by.and_then(|used| used.scheduler_id) {
+            Some(scheduler_id) => Some(self.setup(&state, scheduler_id)?),
+            None => None,
+        };
         if scheduler.is_some() && !scheduler_address.is_empty() {
-            // The connection is anonymous, so it may be closed before a large state has been sent
-            // to the new scheduler. A separate Tokio task finishes even then.
-            let api = self.api.clone();
-            let request = AddSchedulerRequest { address: scheduler_address, validate_only: false };
-            let added = tokio::spawn(async move { api.add(request).await }).await;
-            added.map_err(|error| Status::internal(error.to_string()))??;
+            self.add_scheduler(scheduler_address).await?;
         }
 
+        let enrollment = state.trust().nodes.get(&node);
+        let labels = enrollment.map(|enrollment| enrollment.labels.clone()).unwrap_or_default();
         // The new node inherits the settings that nodes have in common from the oldest one.
         let oldest_node = state.nodes().values().min_by_key(|other| other.registered_ms);
         Ok(Response::new(JoinResponse {
@@ -92,6 +79,31 @@ impl JoinService for Joins {
 }
 
 impl Joins {
+    /// Fails unless the cluster has the join token `id` with this hash.
+    async fn check_token(&self, id: &str, hash: &str) -> Result<(), Status> {
+        if self.api.cluster.handle().view(|state| find_token(state, id, hash)).is_ok() {
+            return Ok(());
+        }
+
+        // This scheduler may not have applied the token's creation yet, so it looks again after a
+        // read barrier. Anybody can cause that, so only a few such calls may wait at a time.
+        let Ok(_permit) = self.catch_ups.try_acquire() else {
+            return Err(Reason::Overloaded.status("too many joins with unknown tokens; try again"));
+        };
+        find_token(&self.api.snapshot().await?, id, hash)?;
+        Ok(())
+    }
+
+    async fn add_scheduler(&self, address: String) -> Result<(), Status> {
+        // The connection is anonymous, so it may be closed before a large state has been sent to
+        // the new scheduler. A separate Tokio task finishes even then.
+        let api = self.api.clone();
+        let request = AddSchedulerRequest { address, validate_only: false };
+        let added = tokio::spawn(async move { api.add_member(request).await }).await;
+        added.map_err(|error| Status::internal(error.to_string()))??;
+        Ok(())
+    }
+
     fn setup(&self, state: &State, id: u64) -> Result<SchedulerSetup, Status> {
         let cluster = &self.api.cluster;
         let timing = toml::to_string(&cluster.timing())

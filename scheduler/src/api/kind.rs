@@ -317,7 +317,7 @@ impl Api {
         let Some(caller) = self.caller.as_ref().filter(|caller| caller.is_restricted()) else {
             return Ok(());
         };
-        caller.check_object(&K::change(id).to_string(), K::namespace(state, id).as_deref())
+        caller.require_access_to(&K::change(id).to_string(), K::namespace(state, id).as_deref())
     }
 
     /// Returns one page of the selected objects. A `size` of zero means the default, and `token`
@@ -325,43 +325,54 @@ impl Api {
     pub(super) async fn list<K: Kind>(
         &self,
         selection: Selection<K>,
-        (size, token): (u32, &str),
+        size: u32,
+        token: &str,
         allow_stale: bool,
     ) -> Result<Page<K>, Status> {
         let after_id = selection.parse_token(token)?;
         let size = if size == 0 { PAGE_SIZE_DEFAULT } else { size.min(PAGE_SIZE_MAX) };
         let state = if allow_stale { self.stale_snapshot() } else { self.snapshot().await? };
+
         // Rendering counts against the caller's share of this scheduler's time, until `turn` is
         // dropped.
         let turn = self.turn().await;
-        let bytes_max = if self.is_tenant() { TENANT_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX };
-        let mut items = Vec::<K>::new();
-        let mut bytes = 0;
-
-        let mut next_token = String::new();
-        let mut view = View::new(self, &state);
-        let mut last_id = None;
-        for (id, record) in selection.records(&state, after_id) {
-            if items.len() >= size as usize || bytes >= bytes_max {
-                next_token = last_id
-                    .map(|last_id: &K::Id| selection.token(&last_id.to_string()))
-                    .unwrap_or_default();
-                break;
-            }
-
-            let object: K = view.render(id, record);
-            bytes += object.encoded_len();
-            last_id = Some(id);
-
-            items.push(object);
-        }
-
+        let (mut items, next_token) = self.render_page(&selection, &state, after_id, size as usize);
         drop(turn);
         if !allow_stale {
             K::enrich(self, &mut items).await;
         }
 
         Ok((items, next_token, state.applied()))
+    }
+
+    /// Renders up to `size` selected objects after `after_id`, or fewer if they are large. Also
+    /// returns the next page's token, which is empty if no object is left.
+    fn render_page<K: Kind>(
+        &self,
+        selection: &Selection<K>,
+        state: &State,
+        after_id: Option<K::Id>,
+        size: usize,
+    ) -> (Vec<K>, String) {
+        let bytes_max = if self.is_tenant() { TENANT_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX };
+        let mut view = View::new(self, state);
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut last_id: Option<&K::Id> = None;
+
+        for (id, record) in selection.records(state, after_id) {
+            let is_full = items.len() >= size || bytes >= bytes_max;
+            if is_full && let Some(last_id) = last_id {
+                return (items, selection.token(&last_id.to_string()));
+            }
+
+            let object: K = view.render(id, record);
+            bytes += object.encoded_len();
+            items.push(object);
+            last_id = Some(id);
+        }
+
+        (items, String::new())
     }
 
     /// Waits until `judge` finds an object's condition met or failed.
@@ -377,8 +388,13 @@ impl Api {
     ) -> RpcResult<K> {
         let id = K::id(name)?;
         let started = Instant::now();
-        let timeout = timeout.map_or(WAIT_TIMEOUT_DEFAULT, |_| Duration::from_millis(timeout.ms()));
+        let timeout = match timeout {
+            Some(_) => Duration::from_millis(timeout.ms()),
+            None => WAIT_TIMEOUT_DEFAULT,
+        };
         let is_deletion = condition.eq_ignore_ascii_case(DELETED);
+
+        // Subscribe before the first check, so that no later change is missed.
         let raft = self.cluster.handle();
         let mut applied = raft.subscribe_applied();
         let mut status = raft.subscribe_status();
@@ -387,13 +403,11 @@ impl Api {
         loop {
             let turn = self.turn().await;
             let check_started = Instant::now();
-            // A volatile object can change without a log entry, so it is also checked periodically.
             let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
-                return if is_deletion {
-                    Ok(Response::new(K::named(name)))
-                } else {
-                    Err(K::not_found(id))
-                };
+                if is_deletion {
+                    return Ok(Response::new(K::named(name)));
+                }
+                return Err(K::not_found(id));
             };
 
             let verdict = match object.condition(condition) {
@@ -415,17 +429,21 @@ impl Api {
                 }
                 Verdict::Pending(_) => {}
             }
-
             drop(turn);
+
             let time_left = || timeout.saturating_sub(started.elapsed());
             // However busy the cluster is, a waiter takes at most a tenth of a CPU.
-            sleep(WAIT_PAUSE_MIN.max(10 * check_started.elapsed()).min(time_left())).await;
+            let pause = WAIT_PAUSE_MIN.max(10 * check_started.elapsed());
+            sleep(pause.min(time_left())).await;
 
-            // Cancel safe: all arms only wait. The senders live as long as `raft`.
+            // Wait for a reason to check again. Cancel safe: all arms only wait. The senders live
+            // as long as `raft`.
             tokio::select! {
                 _ = applied.changed() => {}
                 _ = status.changed() => {}
+                // `require_leader` below then finds out whether the leader is lost.
                 () = self.cluster.clone().until_stale(STALENESS_MAX) => {}
+                // A volatile object can change without a log entry.
                 () = sleep(RECHECK_INTERVAL), if is_volatile => {}
                 () = sleep(time_left()) => {}
             }
@@ -575,7 +593,7 @@ macro_rules! reads {
                 $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?
                     .restrict(self)?;
             let page =
-                self.list(selection, (request.page_size, &request.page_token), request.allow_stale);
+                self.list(selection, request.page_size, &request.page_token, request.allow_stale);
             let (items, next_page_token, index) = page.await?;
             Ok(tonic::Response::new(wire::$Page { items, next_page_token, index }))
         }

@@ -25,8 +25,12 @@ const HEADER_BYTES: usize = 5;
 /// Returns the response to send: `OUT_OF_RANGE` if the body is incomplete or too large, and
 /// `INVALID_ARGUMENT` if it has too many parts or isn't one valid, uncompressed message.
 pub async fn check_request(request: Request) -> Result<Request, Response> {
+    let is_from_user = request.extensions().get::<Arc<Caller>>().is_some();
+    if !is_from_user {
+        return Ok(request);
+    }
+
     let count_messages = match request.uri().path() {
-        _ if request.extensions().get::<Arc<Caller>>().is_none() => return Ok(request),
         "/dray.v1.ComposeService/ApplyCompose" => nested_messages::<ApplyComposeRequest>,
         "/dray.v1.ApplyService/Apply" => nested_messages::<ApplyRequest>,
         "/dray.v1.WorkloadService/PutWorkload" => nested_messages::<PutWorkloadRequest>,
@@ -40,12 +44,14 @@ pub async fn check_request(request: Request) -> Result<Request, Response> {
         return Err(Status::out_of_range(message).into_http());
     };
 
-    let problem = match only_message(&bytes).and_then(count_messages) {
-        Some(..=MESSAGES_MAX) => return Ok(Request::from_parts(head, bytes.into())),
-        Some(_) => format!("has more than {MESSAGES_MAX} parts; apply fewer objects at once"),
-        None => "must be one valid, uncompressed message".into(),
-    };
-    Err(invalid("request", problem).into_http())
+    let refuse = |problem: String| -> Response { invalid("request", problem).into_http() };
+    match only_message(&bytes).and_then(count_messages) {
+        Some(..=MESSAGES_MAX) => Ok(Request::from_parts(head, bytes.into())),
+        Some(_) => {
+            Err(refuse(format!("has more than {MESSAGES_MAX} parts; apply fewer objects at once")))
+        }
+        None => Err(refuse("must be one valid, uncompressed message".into())),
+    }
 }
 
 fn only_message(body: &[u8]) -> Option<&[u8]> {

@@ -47,7 +47,7 @@ impl Api {
         first: OpenLog,
         out: Sender<LogsResponse>,
     ) -> Result<(), Status> {
-        copy(first, &mut request, &out).await?;
+        forward_lines(first, &mut request, &out).await?;
         while request.follow {
             // Decided before the last read, so that it gets everything that the task wrote.
             let phase = self.snapshot().await?.task(task).map(|task| task.observed.phase);
@@ -58,7 +58,7 @@ impl Api {
 
             // The log is unavailable while the task is between nodes.
             if let Ok(log) = self.open_log(&request).await {
-                copy(log, &mut request, &out).await?;
+                forward_lines(log, &mut request, &out).await?;
             }
         }
 
@@ -68,7 +68,7 @@ impl Api {
 
 /// Copies a log until its stream ends, and updates `request` to resume after it. Losing the node
 /// isn't an error while following.
-async fn copy(
+async fn forward_lines(
     (node, mut lines): OpenLog,
     request: &mut LogsRequest,
     out: &Sender<LogsResponse>,
@@ -84,14 +84,13 @@ async fn copy(
                 out.send(response).await?;
             }
             Ok(None) => return Ok(()),
-            // A root cause means that the connection has failed, not that the agent has refused.
-            Err(status)
-                if request.follow
-                    && (status.code() == Code::Unavailable || root_cause(&status).is_some()) =>
-            {
-                return Ok(());
-            }
+            Err(status) if request.follow && is_node_lost(&status) => return Ok(()),
             Err(status) => return Err(relayed(&status, node.as_str())),
         }
     }
+}
+
+fn is_node_lost(status: &Status) -> bool {
+    // A root cause means that the connection has failed, not that the agent has refused.
+    status.code() == Code::Unavailable || root_cause(status).is_some()
 }

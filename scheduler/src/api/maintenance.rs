@@ -49,12 +49,13 @@ impl MaintenanceService for Api {
         let start =
             Op::Maintain(MaintenanceChange::Start { spec: spec.clone(), nodes: nodes.clone() });
 
-        let observation = self.observe_for_maintenance(true).await;
-        let forecasts = tokio::task::spawn_blocking(move || {
+        // Forecast each node's turn. That checks for capacity, and so needs the nodes' loads.
+        let with_loads = true;
+        let observation = self.observe_for_maintenance(with_loads).await;
+        let forecasting = tokio::task::spawn_blocking(move || {
             forecast(&state, &spec, &nodes, &observation, validate_only)
-        })
-        .await
-        .map_err(|error| Status::internal(error.to_string()))?;
+        });
+        let forecasts = forecasting.await.map_err(|error| Status::internal(error.to_string()))?;
 
         // Refuse to start if a node is blocked. A dry run reports the blockers instead. The check
         // is also skipped while a maintenance is open, because this may be a retry of the request
@@ -196,23 +197,10 @@ fn forecast(
 }
 
 fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec, Status> {
-    let command = match (request.upgrade, request.command.as_str()) {
-        (false, "") if !request.reboot => {
-            return Err(invalid("reboot", "must be set, unless there is `upgrade` or `command`"));
-        }
-        (false, "") => None,
-        (true, "") => Some(MachineCommand::Upgrade),
-        (false, text) if text.len() <= COMMAND_BYTES_MAX && !text.contains('\0') => {
-            Some(MachineCommand::Shell(text.into()))
-        }
-        (false, _) => {
-            return Err(invalid(
-                "command",
-                format!("must be text of at most {COMMAND_BYTES_MAX} bytes"),
-            ));
-        }
-        (true, _) => return Err(invalid("command", "can't be combined with `upgrade`")),
-    };
+    let command = read_command(request)?;
+    if command.is_none() && !request.reboot {
+        return Err(invalid("reboot", "must be set, unless there is `upgrade` or `command`"));
+    }
 
     let step_timeout = duration_or(request.step_timeout, DEFAULT_STEP_TIMEOUT);
     if step_timeout < Duration::from_secs(1) {
@@ -228,6 +216,24 @@ fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec,
         allow_outage: request.allow_outage,
         allow_stop: request.allow_stop,
     })
+}
+
+fn read_command(request: &wire::StartMaintenanceRequest) -> Result<Option<MachineCommand>, Status> {
+    let text = request.command.as_str();
+    if text.is_empty() {
+        return Ok(request.upgrade.then_some(MachineCommand::Upgrade));
+    }
+
+    if request.upgrade {
+        return Err(invalid("command", "can't be combined with `upgrade`"));
+    }
+    if text.len() > COMMAND_BYTES_MAX || text.contains('\0') {
+        return Err(invalid(
+            "command",
+            format!("must be text of at most {COMMAND_BYTES_MAX} bytes"),
+        ));
+    }
+    Ok(Some(MachineCommand::Shell(text.into())))
 }
 
 fn duration_or(given: Option<prost_types::Duration>, default: Duration) -> Duration {

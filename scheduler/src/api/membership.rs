@@ -28,21 +28,9 @@ impl Api {
         let local = self.cluster.local_status();
         // A scheduler that already has a cluster succeeds without doing anything.
         let is_new = local.cluster_id.is_empty();
-        // A node or scheduler of an existing cluster suggests that this scheduler has lost its
-        // data.
-        let node = local
-            .refused_nodes
-            .iter()
-            .next()
-            .map(|(node, why)| format!("node {node} is trying to connect, but {why}"));
-
-        let scheduler = self
-            .cluster
-            .other_cluster()
-            .map(|id| format!("cluster {id} has contacted this scheduler"));
         if is_new
             && !request.force
-            && let Some(sign) = node.or(scheduler)
+            && let Some(sign) = self.sign_of_lost_data(&local)
         {
             return Err(Reason::BootstrapRefused.status(format!(
                 "{sign}. Check that the schedulers' disks are mounted and see docs/recovery.md; \
@@ -62,9 +50,20 @@ impl Api {
         })
     }
 
+    /// Describes a node or scheduler of an existing cluster that has contacted this scheduler,
+    /// which suggests that this scheduler has lost its data.
+    fn sign_of_lost_data(&self, local: &VoterStatus) -> Option<String> {
+        if let Some((node, why)) = local.refused_nodes.iter().next() {
+            return Some(format!("node {node} is trying to connect, but {why}"));
+        }
+
+        let other_cluster = self.cluster.other_cluster();
+        other_cluster.map(|id| format!("cluster {id} has contacted this scheduler"))
+    }
+
     /// Adds the scheduler at an address as a learner and sends it the state, or records a member's
     /// new address. Returns its status.
-    pub(super) async fn add(
+    pub(super) async fn add_member(
         &self,
         request: wire::AddSchedulerRequest,
     ) -> Result<VoterStatus, Status> {
@@ -77,13 +76,14 @@ impl Api {
         let channel = self.cluster.peers().connect(address, ExpectedPeer::AnyScheduler);
         let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
         let candidate = match self.cluster.fetch_status(channel.clone()).await {
+            Ok(status) => status,
+            // The other scheduler says that this one has been removed from the cluster.
             Err(why) if is_removal(&self.cluster, &why) => return Err(ReadError::Removed.into()),
-            fetched => fetched.map_err(|why| unreachable(address, &why))?,
+            Err(why) => return Err(unreachable(address, &why)),
         };
 
-        if let Some(problem) =
-            misfit(&local, &candidate, address, self.stale_snapshot().cluster_version())
-        {
+        let version = self.stale_snapshot().cluster_version();
+        if let Some(problem) = incompatibility(&local, &candidate, address, version) {
             return Err(Reason::MembershipRefused.status(problem));
         }
 
@@ -105,13 +105,13 @@ impl Api {
         self.write(Op::ChangeMembership(change), WriteOptions::idempotent(request.validate_only))
             .await?;
         if is_new && !request.validate_only {
-            self.initialize(id, channel).await?;
+            self.send_state(id, channel).await?;
         }
 
         Ok(candidate)
     }
 
-    async fn initialize(&self, id: u64, channel: Channel) -> Result<(), Status> {
+    async fn send_state(&self, id: u64, channel: Channel) -> Result<(), Status> {
         let draft = self.cluster.handle().draft();
         let encoded = tokio::task::spawn_blocking(|| draft.finish()).await;
         let encoded = encoded
@@ -147,7 +147,7 @@ impl Api {
 }
 
 /// Returns why `other`, which was found at `address`, can't be in a cluster with `own`.
-fn misfit(
+fn incompatibility(
     own: &VoterStatus,
     other: &VoterStatus,
     address: SocketAddr,
@@ -155,31 +155,32 @@ fn misfit(
 ) -> Option<String> {
     let id = other.id;
     let theirs = &other.cluster_id;
-    let problem = if !theirs.is_empty() && *theirs != own.cluster_id {
-        format!(
+    if !theirs.is_empty() && *theirs != own.cluster_id {
+        return Some(format!(
             "scheduler {id} at {address} belongs to cluster {theirs}; see docs/recovery.md before \
              you change any data"
-        )
-    } else if other.address != address.to_string() {
-        format!(
+        ));
+    }
+    if other.address != address.to_string() {
+        return Some(format!(
             "scheduler {id} advertises {}, not {address}; use that address, or set its `advertise`",
             other.address
-        )
-    } else if other.cluster_cidr != own.cluster_cidr {
-        format!(
+        ));
+    }
+    if other.cluster_cidr != own.cluster_cidr {
+        return Some(format!(
             "scheduler {id} has cluster_cidr {}; set it to {}",
             other.cluster_cidr, own.cluster_cidr
-        )
-    } else if let Some(old) = upgrade_blocker(other, version) {
-        format!(
+        ));
+    }
+    if let Some(old) = upgrade_blocker(other, version) {
+        return Some(format!(
             "{old}, but the cluster is at version {version}; install the release that the others \
              run"
-        )
-    } else {
-        return timing_difference(own, other);
-    };
+        ));
+    }
 
-    Some(problem)
+    timing_difference(own, other)
 }
 
 fn unreachable(address: SocketAddr, why: &Status) -> Status {
@@ -195,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn misfit_names_the_setting() {
+    fn incompatibility_names_the_setting() {
         let address = "10.0.0.2:7000";
         let fitting = VoterStatus {
             id: 2,
@@ -209,7 +210,8 @@ mod tests {
         let check = |edit: fn(&mut VoterStatus), word: Option<&str>| {
             let mut other = fitting.clone();
             edit(&mut other);
-            let problem = misfit(&own, &other, address.parse().unwrap(), ClusterVersion::FIRST);
+            let problem =
+                incompatibility(&own, &other, address.parse().unwrap(), ClusterVersion::FIRST);
             assert_eq!(problem.is_some(), word.is_some(), "{problem:?}");
             assert!(
                 problem.zip(word).is_none_or(|(problem, word)| problem.contains(word)),

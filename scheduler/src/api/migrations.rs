@@ -119,13 +119,12 @@ impl Api {
             };
 
             let refused = match self.start_migrations(op, options.clone()).await {
-                Err(refused)
-                    if matches!(refused.code(), Code::FailedPrecondition | Code::Aborted) =>
-                {
-                    refused
-                }
-                done => return done,
+                Ok(migrations) => return Ok(migrations),
+                Err(status) => status,
             };
+            if !matches!(refused.code(), Code::FailedPrecondition | Code::Aborted) {
+                return Err(refused);
+            }
 
             // The state may have changed since the targets were chosen. Another attempt is
             // worthwhile only if the choice is different now.

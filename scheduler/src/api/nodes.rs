@@ -125,12 +125,14 @@ impl NodeService for Api {
         let wire::DrainNodeRequest { name, etag, request_id, validate_only, deadline } =
             request.into_inner();
         let name = wire::Node::id(&name)?;
-        let op = match deadline.map(|_| Duration::from_millis(deadline.ms())) {
-            None => Op::Drain { node: name.clone() },
-            Some(within) if within.as_secs() == 0 => {
+        let op = if deadline.is_some() {
+            let within = Duration::from_millis(deadline.ms());
+            if within < Duration::from_secs(1) {
                 return Err(invalid("deadline", "must be at least 1s"));
             }
-            Some(within) => Op::DrainWithin { node: name.clone(), within, is_shutdown: false },
+            Op::DrainWithin { node: name.clone(), within, is_shutdown: false }
+        } else {
+            Op::Drain { node: name.clone() }
         };
         let op = if_match(wire::Node::change(&name), &etag, op);
         self.read_barrier().await?;
@@ -267,6 +269,7 @@ impl Kind for wire::Node {
             tasks: u32::try_from(usage.tasks.len()).unwrap_or(u32::MAX),
             capacity: Some(node.info.capacity.into()),
             reserved: Some(usage.reserved.amounts.into()),
+            // `enrich` adds this, from the metrics.
             used: None,
             counted_reserved: usage.counted.clone(),
             peer_address: node.info.peer_address.to_string(),

@@ -17,6 +17,15 @@ use crate::cluster::try_call;
 /// Timeout for fetching a node's listening ports.
 const LISTENING_PORTS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A port that a workload publishes after a change, and didn't before.
+struct NewPort<'a> {
+    workload: &'a WorkloadName,
+    /// The field of the manifest that names the port.
+    field: String,
+    protocol: Protocol,
+    port: u16,
+}
+
 /// What the nodes have said about their ports.
 #[derive(Default)]
 struct HostPorts<'a> {
@@ -40,9 +49,9 @@ impl Api {
                 && let Some(new) = after.workload(name)
             {
                 let old = before.workload(name).map(|old| &old.spec.template);
-                added.extend(
-                    new.spec.template.newly_published(old).into_iter().map(|port| (name, port)),
-                );
+                for (field, (protocol, port)) in new.spec.template.newly_published(old) {
+                    added.push(NewPort { workload: name, field, protocol, port });
+                }
             }
         }
         if added.is_empty() {
@@ -51,9 +60,9 @@ impl Api {
 
         let hosts = self.host_ports(before).await;
         let mut violations: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (name, (field, (protocol, port))) in added {
+        for NewPort { workload, field, protocol, port } in added {
             if let Some(problem) = hosts.problem(protocol, port) {
-                violations.entry(name).or_default().push(Violation { field, problem });
+                violations.entry(workload).or_default().push(Violation { field, problem });
             }
         }
 

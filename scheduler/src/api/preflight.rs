@@ -57,12 +57,12 @@ impl Api {
             Default::default()
         };
 
-        match self
+        let prepared = self
             .read(|state| {
                 prepare_preflight(&ClusterSnapshot::with_loads(state, &loads), migration_request)
             })
-            .await?
-        {
+            .await?;
+        match prepared {
             Ok(preflight) => Ok(self.inspect_on_source(preflight).await),
             // A wrong request is an error. Any other refusal is the answer to the user's question.
             Err(refusal @ (Refusal::UnknownTask { .. } | Refusal::Invalid { .. })) => {

@@ -82,24 +82,15 @@ impl Api {
         let agents = self.candidates(&request.node).await?;
         let is_tenant = pulled_for.is_some();
         let mut repositories = self.sources(&reference).await?;
-
-        let registry =
-            SecretId { kind: SecretKind::Registry, name: repository(&reference).0.to_string() };
-        // Unless an admin has configured the registry, a tenant must not be able to use it to probe
-        // the nodes' ports.
-        if is_tenant && self.stale_snapshot().secret(&registry).is_none() {
-            check_public(&registry.name)?;
-            // The image's registry is last. The earlier entries are mirrors, which an admin has
-            // configured.
-            if let Some(image_registry) = repositories.last_mut() {
-                image_registry.default_port_only = true;
-            }
+        if is_tenant {
+            self.restrict_tenant_pull(&reference, &mut repositories)?;
         }
 
         let pull = internal::NodePullRequest {
             reference: reference.clone(),
             platform: request.platform,
             repositories,
+            // These depend on the node that pulls, and are set below.
             peers: Vec::new(),
             suggest_tags: !is_tenant,
         };
@@ -111,11 +102,35 @@ impl Api {
             };
             async move { agent.pull(pull).await }
         });
+
         let api = self.clone();
         Ok(Box::pin(progress.and_then(move |(node, event)| {
-            let _held_until_stream_ends = &turn;
-            api.clone().announce_if_done(node, reference.clone(), event, pulled_for.clone())
+            // This moves the namespace's turn into the stream, which holds it until it is dropped.
+            let _turn = &turn;
+            api.clone().record_if_done(node, reference.clone(), event, pulled_for.clone())
         })))
+    }
+
+    /// Keeps a tenant from using a pull to probe the nodes' ports. A registry that an admin has
+    /// configured isn't restricted.
+    fn restrict_tenant_pull(
+        &self,
+        reference: &str,
+        repositories: &mut [internal::Repository],
+    ) -> Result<(), Status> {
+        let (host, _) = repository(reference);
+        let registry = SecretId { kind: SecretKind::Registry, name: host };
+        if self.stale_snapshot().secret(&registry).is_some() {
+            return Ok(());
+        }
+
+        check_public(&registry.name)?;
+        // The image's registry is last. The earlier entries are mirrors, which an admin has
+        // configured.
+        if let Some(image_registry) = repositories.last_mut() {
+            image_registry.default_port_only = true;
+        }
+        Ok(())
     }
 
     /// Returns the whole response to a pull, if the cluster has the image.
@@ -153,13 +168,14 @@ impl Api {
 
         let pulled_for = self.is_tenant().then(|| namespace.to_owned());
         let mut events = match self.pull(request, pulled_for).await {
+            Ok(events) => events,
             Err(status) if Reason::of(&status) == Some(Reason::NoNodes) => {
                 return Ok(Some(format!(
                     "skipped the pull because the cluster has no nodes yet; run `clusterctl image \
                      pull {image}` after a node joins"
                 )));
             }
-            events => events?,
+            Err(status) => return Err(status),
         };
 
         while let Some(wire::ImageEvent { event }) = events.try_next().await? {
@@ -171,19 +187,30 @@ impl Api {
                 None => continue,
             }
 
-            let message = Some(wire::apply_response::Message::Pull(pull));
-            let response = wire::ApplyResponse { message };
-            match progress {
-                // Never wait for a tenant to read. The image is recorded only at the end of this
-                // stream, so a tenant that stalled it could have a node store an image that is
-                // never counted.
-                Some(out) if self.is_tenant() => out.send_unless_full(response),
-                Some(out) => out.send(response).await?,
-                None => {}
+            if let Some(out) = progress {
+                self.report_pull(out, pull).await?;
             }
         }
 
         Err(Reason::ImageRefused.status("the node ended the pull without an image; try again"))
+    }
+
+    async fn report_pull(
+        &self,
+        out: &Sender<wire::ApplyResponse>,
+        pull: wire::PullProgress,
+    ) -> Result<(), Status> {
+        let message = Some(wire::apply_response::Message::Pull(pull));
+        let response = wire::ApplyResponse { message };
+
+        // Never wait for a tenant to read. The image is recorded only at the end of the pull's
+        // stream, so a tenant that stalled it could have a node store an image that is never
+        // counted.
+        if self.is_tenant() {
+            out.send_unless_full(response);
+            return Ok(());
+        }
+        out.send(response).await
     }
 
     pub(super) async fn push(
@@ -243,7 +270,7 @@ impl Api {
         })
     }
 
-    async fn announce_if_done(
+    async fn record_if_done(
         self,
         node: NodeName,
         reference: String,
@@ -251,7 +278,7 @@ impl Api {
         pulled_for: Option<String>,
     ) -> Result<wire::ImageEvent, Status> {
         let Some(NodeEvent::Done(image)) = event.event else { return Ok(render_event(event)) };
-        self.announce_as(&reference, node, image, pulled_for).await.map(done)
+        self.record_image_as(&reference, node, image, pulled_for).await.map(done)
     }
 
     /// Returns gRPC clients for the nodes that may contact a container registry: the named node, or

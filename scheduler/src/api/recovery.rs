@@ -73,16 +73,18 @@ impl Api {
         }
 
         self.check_is_local()?;
+
         let cluster = self.cluster.clone();
-        let mut file = receive(messages).await?;
+        let mut file = receive_backup(messages).await?;
         let opened = blocking(move || state_backup::open(&cluster, &mut file)).await;
         let (summary, backup) = opened.map_err(|why| Reason::BackupUnusable.status(why))?;
+
         self.check_nodes_belong_to(summary.cluster)?;
         self.check_key_is_current(&backup.state).await?;
         self.check_members_are_gone(backup.state.members(), summary.cluster).await?;
         self.audit_without_leader(start.validate_only).await?;
 
-        let removed_schedulers = self.others(backup.state.members());
+        let removed_schedulers = self.other_member_ids(backup.state.members());
         if !start.validate_only {
             self.cluster.handle().restore(backup, self.cluster.address()).await.map_err(refused)?;
             tracing::warn!(
@@ -192,7 +194,10 @@ impl Api {
         &self,
         validate_only: bool,
     ) -> Result<wire::RecoverClusterResponse, Status> {
-        self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
+        if self.cluster.handle().cluster_id().is_none() {
+            return Err(ReadError::Uninitialized.into());
+        }
+
         let members = self.cluster.peers().members();
         let statuses = self.cluster.statuses().await;
         let knows_leader = self.cluster.handle().status().leader.is_some();
@@ -213,11 +218,11 @@ impl Api {
 
         Ok(wire::RecoverClusterResponse {
             id: self.cluster.id(),
-            removed_schedulers: self.others(&members),
+            removed_schedulers: self.other_member_ids(&members),
         })
     }
 
-    fn others(&self, members: &Members) -> Vec<u64> {
+    fn other_member_ids(&self, members: &Members) -> Vec<u64> {
         members.current().keys().copied().filter(|id| *id != self.cluster.id()).collect()
     }
 }
@@ -233,10 +238,9 @@ fn recovery_blocker(
     let survivors = || statuses.iter().filter(|status| status.cluster_id == own.cluster_id);
     let surviving_voters =
         survivors().filter(|status| members.voters().any(|voter| voter == status.id)).count();
-    if knows_leader
-        || survivors().any(|status| status.leader)
-        || 2 * surviving_voters > members.voters().count()
-    {
+    let has_quorum = 2 * surviving_voters > members.voters().count();
+    let has_leader = knows_leader || survivors().any(|status| status.leader);
+    if has_leader || has_quorum {
         return Some(
             "the cluster has its quorum, so there is nothing to recover; see `clusterctl cluster \
              status`"
@@ -244,19 +248,21 @@ fn recovery_blocker(
         );
     }
 
-    // As in a Raft election, the last entry's term and then its index say whose log is newer. If no
-    // survivor's is, nothing blocks the recovery.
+    // As in a Raft election, the last entry's term and then its index say whose log is newer.
     let log_position = |status: &VoterStatus| (status.last_term, status.last_index);
-    let newer = survivors()
-        .filter(|status| log_position(status) > log_position(own))
-        .max_by_key(|status| log_position(status))?;
-    Some(format!(
-        "scheduler {} has newer data than scheduler {}; recover with --server {}",
-        newer.id, own.id, newer.address
-    ))
+    let newest = survivors().max_by_key(|status| log_position(status));
+    match newest {
+        Some(newest) if log_position(newest) > log_position(own) => Some(format!(
+            "scheduler {} has newer data than scheduler {}; recover with --server {}",
+            newest.id, own.id, newest.address
+        )),
+        Some(_) | None => None,
+    }
 }
 
-async fn receive(mut messages: Streaming<wire::RestoreClusterRequest>) -> Result<Vec<u8>, Status> {
+async fn receive_backup(
+    mut messages: Streaming<wire::RestoreClusterRequest>,
+) -> Result<Vec<u8>, Status> {
     let mut file = Vec::new();
     while let Some(message) = messages.message().await? {
         let Some(Message::Chunk(chunk)) = message.message else {

@@ -37,18 +37,16 @@ impl RegistryService for Api {
         let wire::LoginRegistryRequest { settings, replace, validate_only } = request.into_inner();
         let given = required(settings, "settings")?;
         let given = RegistrySettings { host: registry_name(&given.host), ..given };
-        settings::check(&given)?;
+        settings::validate(&given)?;
 
-        self.authorize(
-            &[format!("registry/{}", given.host)],
-            WriteOptions::idempotent(validate_only).detail(),
-        )
-        .await?;
+        let options = WriteOptions::idempotent(validate_only);
+        self.authorize(&[format!("registry/{}", given.host)], options.detail()).await?;
 
         let to_store = if replace {
             given.clone()
         } else {
-            settings::merged(&given, &self.stored(&given.host).await?)
+            let stored = self.stored_settings(&given.host).await?;
+            settings::with_fallback(&given, &stored)
         };
 
         // Only a newly given password is verified, so a mirror can be configured while the registry
@@ -56,7 +54,7 @@ impl RegistryService for Api {
         let to_verify =
             RegistrySettings { password: given.password, ..self.with_defaults(&to_store).await? };
         let response = self.check_registry(to_verify).await?;
-        self.store(&to_store, validate_only).await?;
+        self.store_settings(&to_store, validate_only).await?;
 
         Ok(response)
     }
@@ -67,10 +65,11 @@ impl RegistryService for Api {
     ) -> RpcResult<wire::LogoutRegistryResponse> {
         let wire::LogoutRegistryRequest { name, all, validate_only } = request.into_inner();
         let host = registry_name(&name);
-        let old = if all { RegistrySettings::default() } else { self.stored(&host).await? };
+        let old =
+            if all { RegistrySettings::default() } else { self.stored_settings(&host).await? };
         let rest =
             RegistrySettings { host, username: String::new(), password: String::new(), ..old };
-        self.store(&rest, validate_only).await?;
+        self.store_settings(&rest, validate_only).await?;
         Ok(Response::new(wire::LogoutRegistryResponse {
             kept: !settings::entries(&rest).is_empty(),
         }))
@@ -94,17 +93,20 @@ impl Api {
         &self,
         (host, name): (String, String),
     ) -> Result<Repository, Status> {
-        let registry = self.with_defaults(&self.stored(&host).await?).await?;
+        let registry = self.with_defaults(&self.stored_settings(&host).await?).await?;
         Ok(Repository { registry: Some(registry), name, default_port_only: false })
     }
 
     async fn with_defaults(&self, own: &RegistrySettings) -> Result<RegistrySettings, Status> {
-        Ok(settings::merged(own, &settings::shared_defaults(self.stored(DEFAULT_REGISTRY).await?)))
+        Ok(settings::with_fallback(
+            own,
+            &settings::shared_defaults(self.stored_settings(DEFAULT_REGISTRY).await?),
+        ))
     }
 
     /// Loads a container registry's stored settings, without the defaults shared by all registries.
     /// Returns empty settings if none are stored.
-    async fn stored(&self, host: &str) -> Result<RegistrySettings, Status> {
+    async fn stored_settings(&self, host: &str) -> Result<RegistrySettings, Status> {
         match self
             .snapshot()
             .await?
@@ -123,7 +125,11 @@ impl Api {
     }
 
     /// Stores a container registry's settings, or deletes them if all are empty.
-    async fn store(&self, registry: &RegistrySettings, validate_only: bool) -> Result<(), Status> {
+    async fn store_settings(
+        &self,
+        registry: &RegistrySettings,
+        validate_only: bool,
+    ) -> Result<(), Status> {
         let id = SecretId { kind: SecretKind::Registry, name: registry.host.clone() };
         let entries = settings::entries(registry);
         let op = if entries.is_empty() {

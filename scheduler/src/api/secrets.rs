@@ -200,7 +200,7 @@ impl NodeSecretService for Api {
 
 impl Api {
     async fn reveal(&self, id: SecretId, key: String) -> RpcResult<wire::SecretValues> {
-        self.check_object(&id.to_string())?;
+        self.require_access_to(&id.to_string())?;
         let values = self.read(|state| Some(state.secret(&id)?.values.clone())).await?;
         let source = SecretRef { id, key: Some(key).filter(|key| !key.is_empty()), pin: None };
         let content = self.content(&source, values)?;

@@ -49,18 +49,22 @@ where
     let producing = producer(Sender(queue.clone()));
     let task = tokio::spawn(async move {
         tokio::select! {
-            ended = producing => if let Err(status) = ended { drop(queue.send(Err(status)).await) },
+            ended = producing => {
+                if let Err(status) = ended {
+                    // Sending fails only if the client has disconnected.
+                    let _ = queue.send(Err(status)).await;
+                }
+            }
             () = queue.closed() => {}
         }
     });
 
     // A producer that has panicked or was dropped at shutdown must not look as if it had finished.
-    let error_if_interrupted = stream::once(task).filter_map(|ended| {
-        std::future::ready(
-            ended
-                .err()
-                .map(|_| Err(Status::unavailable("the scheduler has interrupted the stream"))),
-        )
+    let error_if_interrupted = stream::once(task).filter_map(|joined| {
+        std::future::ready(match joined {
+            Ok(()) => None,
+            Err(_) => Some(Err(Status::unavailable("the scheduler has interrupted the stream"))),
+        })
     });
     Response::new(Box::pin(ReceiverStream::new(responses).chain(error_if_interrupted)))
 }

@@ -93,20 +93,11 @@ impl Kind for wire::Task {
     fn render<'a>(View { state, reasons, .. }: &mut View<'a>, task: &'a Arc<Task>) -> wire::Task {
         let observed = &task.observed;
         let awaited_image = missing_image(state, task);
-        let message = match (reasons.of(task), awaited_image) {
-            (reason, Some(image)) if reason.is_empty() => {
-                format!("waiting for image {}", image.reference)
-            }
-            (message, _) => message,
-        };
-
-        // While the task is neither ready nor failed, its `Ready` condition gives the same reason.
-        let mut conditions = conditions::of_task(state, task);
-        for pending in conditions
-            .iter_mut()
-            .filter(|condition| condition.kind == READY && !condition.status && !condition.failed)
+        let mut message = reasons.of(task);
+        if message.is_empty()
+            && let Some(image) = awaited_image
         {
-            pending.message.clone_from(&message);
+            message = format!("waiting for image {}", image.reference);
         }
 
         wire::Task {
@@ -114,6 +105,7 @@ impl Kind for wire::Task {
             workload: task.id.workload.to_string(),
             slot: task.id.slot,
             image: text(state.template_of(task).map(|template| &template.container().image)),
+            // `enrich` fills in the progress.
             pulling: awaited_image.map(|_| wire::ImageProgress::default()),
             revision: task.revision,
             epoch: task.epoch.0,
@@ -123,7 +115,7 @@ impl Kind for wire::Task {
             desired: wire::DesiredState::from(task.desired).into(),
             phase: wire::TaskPhase::from(observed.phase).into(),
             ready: state.is_task_ready(task),
-            conditions: render_conditions(conditions),
+            conditions: render_task_conditions(state, task, &message),
             message,
             since: from_ms(observed.since_ms),
             restarts: observed.restarts,
@@ -159,6 +151,19 @@ impl Kind for wire::Task {
     async fn enrich(api: &Api, tasks: &mut [wire::Task]) {
         api.add_image_progress(tasks).await;
     }
+}
+
+/// Renders a task's conditions. While the task is neither ready nor failed, its `Ready` condition
+/// repeats the task's own `message`.
+fn render_task_conditions(state: &State, task: &Task, message: &str) -> Vec<wire::Condition> {
+    let mut conditions = conditions::of_task(state, task);
+    for condition in &mut conditions {
+        if condition.kind == READY && !condition.status && !condition.failed {
+            message.clone_into(&mut condition.message);
+        }
+    }
+
+    render_conditions(conditions)
 }
 
 /// Returns whether a task is frozen or migrating. The migration record may show the freeze before

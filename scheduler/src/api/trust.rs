@@ -26,6 +26,7 @@ const LIFETIMES_MS: RangeInclusive<u64> = 1_000..=366 * 24 * 3_600_000;
 const LABELS_MAX: usize = 64;
 /// How long the start of a rotation waits for this scheduler to save the new key.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
+const INSTALL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl TrustService for Api {
     async fn create_join_token(
@@ -34,41 +35,24 @@ impl TrustService for Api {
     ) -> RpcResult<wire::CreateJoinTokenResponse> {
         let wire::CreateJoinTokenRequest { kind, labels, lifetime, validate_only, node } =
             request.into_inner();
-        let kind =
-            match wire::JoinTokenKind::try_from(kind).map_err(|_| invalid("kind", "is unknown"))? {
-                wire::JoinTokenKind::Unspecified | wire::JoinTokenKind::Node => JoinTokenKind::Node,
-                wire::JoinTokenKind::Scheduler => JoinTokenKind::Scheduler,
-                wire::JoinTokenKind::Reusable => JoinTokenKind::Reusable,
-            };
-
+        let kind = parse_token_kind(kind)?;
         let node = parse_optional(&node, "node")?;
         if node.is_some() && kind == JoinTokenKind::Reusable {
             return Err(invalid("node", "must be empty for a reusable token"));
         }
 
-        let lifetime_ms = lifetime.map_or(LIFETIME_DEFAULT_MS, |_| lifetime.ms());
+        let lifetime_ms = if lifetime.is_some() { lifetime.ms() } else { LIFETIME_DEFAULT_MS };
         if !LIFETIMES_MS.contains(&lifetime_ms) {
             return Err(invalid("lifetime", "must be between 1 second and 1 year"));
         }
         if labels.len() > LABELS_MAX {
             return Err(invalid("labels", format!("must have at most {LABELS_MAX} entries")));
         }
-
         check_violations(label_violations(&labels))?;
-        let secret = generate(&SystemRandom::new())
-            .map_err(|_| Status::internal("failed to generate a token"))?;
-        let schedulers = addresses(&self.snapshot().await?);
-        let key = self.cluster.vault().key();
 
-        let text = join::JoinToken::new(
-            self.cluster.cluster_id(),
-            schedulers,
-            key.root(),
-            secret.expose(),
-        );
-        let text = text.map_err(|error| Status::internal(error.to_string()))?;
-        let (id, hash) = join::identify(text.secret());
-
+        // Only the client gets the token's secret. The cluster stores its hash.
+        let secret_token = self.generate_join_token().await?;
+        let (id, hash) = join::identify(secret_token.secret());
         let token = JoinToken {
             hash,
             kind,
@@ -85,7 +69,7 @@ impl TrustService for Api {
         )
         .await?;
         // A dry run's token isn't stored, so it is of no use to the client.
-        let text = if validate_only { String::new() } else { text.text() };
+        let text = if validate_only { String::new() } else { secret_token.text() };
         Ok(Response::new(wire::CreateJoinTokenResponse { token: Some(rendered), text }))
     }
 
@@ -119,19 +103,22 @@ impl TrustService for Api {
         Ok(Response::new(wire::DeleteJoinTokenResponse {}))
     }
 
+    /// Approves what a node claims about itself. The request may quote the claims that the admin
+    /// has reviewed, and is then refused if they have changed since.
     async fn approve_node(
         &self,
         request: Request<wire::ApproveNodeRequest>,
     ) -> RpcResult<wire::ApproveNodeResponse> {
-        let wire::ApproveNodeRequest { name, claims: expected, validate_only } =
+        let wire::ApproveNodeRequest { name, claims: reviewed_text, validate_only } =
             request.into_inner();
         let node: NodeName = parse_field(&name, "name")?;
         let enrollment = self.read(|state| state.trust().nodes.get(&node).cloned()).await?;
         let unapproved = enrollment.as_ref().and_then(Enrollment::unapproved);
-        let current = unapproved.map(|claims| claims.text).unwrap_or_default();
-        // If the request says what the admin has reviewed, the node must still claim exactly that.
-        // The write below refuses a node that isn't enrolled.
-        if !expected.is_empty() && expected != current && enrollment.is_some() {
+        let unapproved_text = unapproved.map(|claims| claims.text).unwrap_or_default();
+
+        // A node that isn't enrolled is left to the write below, which refuses it.
+        let have_claims_changed = !reviewed_text.is_empty() && reviewed_text != unapproved_text;
+        if enrollment.is_some() && have_claims_changed {
             return Err(refusal_status(TrustError::ClaimsChanged { node }.into()));
         }
 
@@ -142,7 +129,7 @@ impl TrustService for Api {
         )
         .await?;
 
-        Ok(Response::new(wire::ApproveNodeResponse { claims: current }))
+        Ok(Response::new(wire::ApproveNodeResponse { claims: unapproved_text }))
     }
 
     async fn revoke_node(
@@ -168,11 +155,8 @@ impl TrustService for Api {
         &self,
         request: Request<wire::RotateClusterKeyRequest>,
     ) -> RpcResult<wire::RotateClusterKeyResponse> {
-        if self
-            .caller
-            .as_ref()
-            .is_some_and(|caller| matches!(caller.credential(), Credential::Certificate(_)))
-        {
+        let credential = self.caller.as_ref().map(|caller| caller.credential());
+        if matches!(credential, Some(Credential::Certificate(_))) {
             return Err(Reason::ClusterKey.status(
                 "a rotation would invalidate the certificate that you use; use a token \
                  (`clusterctl token create`), or a scheduler's Unix socket",
@@ -195,20 +179,12 @@ impl TrustService for Api {
                 .status("the schedulers don't all use the newest key yet; try again"));
         }
 
-        // The response has the new key's CA certificate, so wait until this scheduler's background
-        // loop has saved that key.
+        // The response has the new key's CA certificate, which the vault must have first.
         let number = state.trust().key_number() + 1;
-        let installed = async {
-            while !validate_only && vault.key().number() < number {
-                sleep(INSTALL_TIMEOUT / 200).await;
-            }
-        };
-
-        if timeout(INSTALL_TIMEOUT, installed).await.is_err() {
-            return Err(Reason::ClusterKey.status(
-                "the rotation has started, but this scheduler failed to save the key; see its log",
-            ));
+        if !validate_only {
+            self.wait_for_key(number).await?;
         }
+
         Ok(Response::new(wire::RotateClusterKeyResponse {
             number,
             ca_certificate: vault.key().roots_since(number),
@@ -217,6 +193,33 @@ impl TrustService for Api {
 }
 
 impl Api {
+    /// Generates a token with a random secret, and with what a machine needs to find and recognize
+    /// this cluster.
+    async fn generate_join_token(&self) -> Result<join::JoinToken, Status> {
+        let secret = generate(&SystemRandom::new())
+            .map_err(|_| Status::internal("failed to generate a token"))?;
+        let schedulers = addresses(&self.snapshot().await?);
+        let key = self.cluster.vault().key();
+
+        join::JoinToken::new(self.cluster.cluster_id(), schedulers, key.root(), secret.expose())
+            .map_err(|error| Status::internal(error.to_string()))
+    }
+
+    /// Waits until this scheduler's background loop has saved the cluster key `number`.
+    async fn wait_for_key(&self, number: u32) -> Result<(), Status> {
+        let saved = async {
+            while self.cluster.vault().key().number() < number {
+                sleep(INSTALL_POLL_INTERVAL).await;
+            }
+        };
+
+        timeout(INSTALL_TIMEOUT, saved).await.map_err(|_| {
+            Reason::ClusterKey.status(
+                "the rotation has started, but this scheduler failed to save the key; see its log",
+            )
+        })
+    }
+
     async fn change_trust(
         &self,
         change: TrustChange,
@@ -229,6 +232,15 @@ impl Api {
 /// Returns the addresses of all schedulers.
 pub(super) fn addresses(state: &State) -> Vec<String> {
     state.members().current().values().map(|member| member.address.to_string()).collect()
+}
+
+fn parse_token_kind(kind: i32) -> Result<JoinTokenKind, Status> {
+    let kind = wire::JoinTokenKind::try_from(kind).map_err(|_| invalid("kind", "is unknown"))?;
+    Ok(match kind {
+        wire::JoinTokenKind::Unspecified | wire::JoinTokenKind::Node => JoinTokenKind::Node,
+        wire::JoinTokenKind::Scheduler => JoinTokenKind::Scheduler,
+        wire::JoinTokenKind::Reusable => JoinTokenKind::Reusable,
+    })
 }
 
 fn render_token(id: &str, token: &JoinToken) -> wire::JoinToken {

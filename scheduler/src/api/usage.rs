@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dray_model::{NodeName, TaskId};
+use dray_model::{NodeName, Task, TaskId};
 use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::get_usage_history_request::Subject;
@@ -29,20 +29,17 @@ impl Api {
         request: GetUsageHistoryRequest,
     ) -> Result<Vec<UsageSample>, Status> {
         let state = self.snapshot().await?;
-        // A task's history is spread over its node and those that it has migrated from. Samples
-        // from before its creation belong to an earlier task of the same name.
         let (nodes, since_ms) = match required(request.subject.as_ref(), "subject")? {
             Subject::Node(name) => (BTreeSet::from([parse_field(name, "node")?]), 0),
             Subject::Task(name) => {
-                self.check_object(&format!("task/{name}"))?;
+                self.require_access_to(&format!("task/{name}"))?;
                 let id: TaskId = parse_field(name, "task")?;
                 let task = state.require_task(&id).map_err(refusal_status)?;
-                let migrations =
-                    state.migrations().values().rev().filter(|migration| migration.task == id);
-                let sources = migrations.take(MIGRATIONS_MAX).map(|migration| &migration.source);
-                (sources.chain(&task.node).cloned().collect(), task.created_ms)
+                // Samples from before its creation belong to an earlier task of the same name.
+                (nodes_with_history(&state, task), task.created_ms)
             }
         };
+
         let responses =
             join_all(nodes.iter().map(|node| self.history_on(&state, node, request.clone()))).await;
 
@@ -52,7 +49,8 @@ impl Api {
             return Err(status.clone());
         }
 
-        let mut samples: Vec<UsageSample> = responses.into_iter().flatten().flatten().collect();
+        let mut samples: Vec<UsageSample> =
+            responses.into_iter().filter_map(Result::ok).flatten().collect();
         samples.retain(|sample| sample.at.ms() >= since_ms);
         samples.sort_by_key(|sample| sample.at.ms());
 
@@ -76,4 +74,13 @@ impl Api {
             .map(|sample| UsageSample { node: node.to_string(), ..sample })
             .collect())
     }
+}
+
+/// Returns the nodes over which a task's history is spread: its own, and those that it has recently
+/// migrated from.
+fn nodes_with_history(state: &State, task: &Task) -> BTreeSet<NodeName> {
+    let newest_first = state.migrations().values().rev();
+    let own_migrations = newest_first.filter(|migration| migration.task == task.id);
+    let sources = own_migrations.take(MIGRATIONS_MAX).map(|migration| &migration.source);
+    sources.chain(&task.node).cloned().collect()
 }

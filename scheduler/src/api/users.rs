@@ -67,7 +67,7 @@ impl UserService for Api {
     ) -> RpcResult<wire::CreateTokenResponse> {
         let wire::CreateTokenRequest { name, lifetime, description, renewable, validate_only } =
             request.into_inner();
-        let lifetime_ms = lifetime.map_or(LIFETIME_DEFAULT_MS, |_| lifetime.ms());
+        let lifetime_ms = if lifetime.is_some() { lifetime.ms() } else { LIFETIME_DEFAULT_MS };
         if !(Duration::from_secs(1)..=TOKEN_LIFETIME_MAX)
             .contains(&Duration::from_millis(lifetime_ms))
         {
@@ -94,10 +94,10 @@ impl UserService for Api {
         };
         let (state, _) =
             self.write(Op::CreateToken(token), WriteOptions::idempotent(validate_only)).await?;
-        let token = state.user_named(&name).and_then(|user| user.status.get(&id)?.as_token());
 
         Ok(Response::new(wire::CreateTokenResponse {
-            token: token.map(|token| render_token(&id, token)),
+            token: find_token(&state, &name, &id).map(|stored| render_token(&id, stored)),
+            // A dry run's token isn't stored, so it is of no use to the client.
             text: if validate_only { String::new() } else { text },
             ca_certificate: self.cluster.vault().key().root().into(),
         }))
@@ -120,9 +120,8 @@ impl UserService for Api {
         let (state, _) =
             self.write(op, WriteOptions::idempotent(request.get_ref().validate_only)).await?;
 
-        let token = state.user_named(user).and_then(|user| user.status.get(id)?.as_token());
-        let token =
-            token.ok_or_else(|| Reason::Unauthenticated.status("the token has been revoked"))?;
+        let token = find_token(&state, user, id)
+            .ok_or_else(|| Reason::Unauthenticated.status("the token has been revoked"))?;
         Ok(Response::new(render_token(id, token)))
     }
 
@@ -168,7 +167,10 @@ impl AccessService for Api {
     ) -> RpcResult<CheckMetricsAccessResponse> {
         // A scheduler without a cluster knows no users. It must fail as uninitialized, instead of
         // rejecting a credential that may be valid.
-        self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
+        if self.cluster.handle().cluster_id().is_none() {
+            return Err(ReadError::Uninitialized.into());
+        }
+
         let credential = match required(request.into_inner().credential, "credential")? {
             user_credential::Credential::Authorization(header) => Credential::of_header(&header),
             user_credential::Credential::User(name) => Ok(Credential::Certificate(name)),
@@ -212,6 +214,11 @@ impl Kind for wire::User {
             status: Some(wire::UserStatus { tokens }),
         }
     }
+}
+
+/// Looks up one of a user's tokens, which are stored as the entries of the user's status.
+fn find_token<'a>(state: &'a State, user: &str, id: &str) -> Option<&'a Token> {
+    state.user_named(user)?.status.get(id)?.as_token()
 }
 
 fn render_token(id: &str, token: &Token) -> wire::Token {

@@ -116,26 +116,32 @@ impl Api {
         let options = WriteOptions { request_id, validate_only };
         options.check()?;
 
-        let (source, volume) = parse_selection(&name, "name")?;
-        let name = volume.map_or_else(|| source.to_string(), |id| id.to_string());
-        let key = schedule_key(&schedule, source.namespace())?;
+        let (source_task, source_volume) = parse_selection(&name, "name")?;
+        let source_name = match source_volume {
+            Some(volume) => volume.to_string(),
+            None => source_task.to_string(),
+        };
+        let schedule_key = schedule_key(&schedule, source_task.namespace())?;
         let (target_task, target_volume) =
-            if to.is_empty() { (source, None) } else { parse_selection(&to, "to")? };
-        let objects = [format!("volume/{name}"), key.clone(), format!("task/{target_task}")];
+            if to.is_empty() { (source_task, None) } else { parse_selection(&to, "to")? };
+
+        let objects =
+            [format!("volume/{source_name}"), schedule_key.clone(), format!("task/{target_task}")];
         self.authorize(&objects, options.detail()).await?;
 
         // All attempts of one request have the same import number, so a retry finds the volumes
         // that an earlier attempt has created.
         let request_id = self.scoped_request_id(&options);
-        let import_number = digest_of(&(&request_id, &name, &key, &backup, &to));
+        let import_number = digest_of(&(&request_id, &source_name, &schedule_key, &backup, &to));
         if let Some(items) = self.already_restored(&target_task, &request_id, import_number).await?
         {
             let result = wire::RestoreVolumeResponse { items, ..Default::default() };
             return Ok(produce(|out| async move { out.send(result).await }));
         }
 
-        let Reader { repository, snapshots, permit, .. } = self.read_repository(&key).await?;
-        let snapshot = select(&name, &backup, &snapshots)?;
+        let Reader { repository, snapshots, permit, .. } =
+            self.read_repository(&schedule_key).await?;
+        let snapshot = select_snapshot(&source_name, &backup, &snapshots)?;
         let import =
             Import::plan(&self.snapshot().await?, target_task, target_volume, import_number)?;
 
@@ -149,17 +155,20 @@ impl Api {
         &self,
         task: &TaskId,
         request_id: &str,
-        number: u64,
+        import_number: u64,
     ) -> Result<Option<Vec<wire::Volume>>, Status> {
         let state = self.snapshot().await?;
-        let restored =
-            state.volumes().all_of_slot(task).filter(|volume| volume.dir.is_from_import(number));
+        let restored = state
+            .volumes()
+            .all_of_slot(task)
+            .filter(|volume| volume.dir.is_from_import(import_number));
         let items: Vec<_> = restored.filter_map(|volume| self.find(&state, &volume.id)).collect();
         if !items.is_empty() {
             return Ok(Some(items));
         }
 
-        // The request was a different one, or its volumes have been moved or deleted since.
+        // If the request ID is known although no volume matches, it was used for another request,
+        // or the restored volumes have been moved or deleted since.
         if state.has_applied(request_id) {
             return Err(refusal_status(Refusal::RequestIdReused { id: request_id.into() }));
         }
@@ -171,12 +180,13 @@ impl Api {
     /// namespace. Fails instead of waiting if too many repositories are being read.
     async fn read_repository(&self, key: &str) -> Result<Reader, Status> {
         let state = self.snapshot().await?;
-        let schedule = state.objects().get(key).map(|object| &object.definition);
-        let (spec, secret) = schedule
-            .and_then(|schedule| schedule.spec.as_backup_schedule().zip(schedule.secret()))
-            .ok_or_else(|| wire::BackupSchedule::not_found(key.into()))?;
-        let repository = self.backup_repository(&state, spec, &secret);
-        let repository = repository.map_err(|error| unreadable(format!("{error:#}")))?;
+        let not_found = || wire::BackupSchedule::not_found(key.into());
+        let schedule = &state.objects().get(key).ok_or_else(not_found)?.definition;
+        let spec = schedule.spec.as_backup_schedule().ok_or_else(not_found)?;
+        let secret = schedule.secret().ok_or_else(not_found)?;
+        let repository = self
+            .backup_repository(&state, spec, &secret)
+            .map_err(|error| unreadable(format!("{error:#}")))?;
         drop(state);
 
         let permit = self.repositories.readers.clone().try_acquire_owned().map_err(|_| {
@@ -188,6 +198,7 @@ impl Api {
         let all_snapshots =
             listed.map_err(|_| unreadable("it doesn't respond"))?.map_err(unreadable)?;
 
+        // A schedule's secret is in the schedule's own namespace.
         let (snapshots, other_namespaces) =
             split_by_namespace(all_snapshots, namespace::of(&secret.name));
         Ok(Reader { repository, snapshots, other_namespaces, permit })
@@ -208,13 +219,14 @@ impl Api {
         }
 
         let (restic, mut archive) = repository.download(&snapshot).map_err(unreadable)?;
-        let (chunks, received) = mpsc::channel(1);
+        let (chunk_tx, chunk_rx) = mpsc::channel(1);
         let mut read_bytes = 0;
-        let mut importing = Box::pin(self.import(import, ReceiverStream::new(received), options));
+        let mut importing = Box::pin(self.import(import, ReceiverStream::new(chunk_rx), options));
         let imported = tokio::select! {
             // Cancel safe: an import that has ended needs no more chunks.
             imported = &mut importing => imported,
-            () = copy(&mut archive, chunks, &mut read_bytes, &out) => importing.await,
+            // The end of the chunks lets the import finish.
+            () = send_chunks(&mut archive, chunk_tx, &mut read_bytes, &out) => importing.await,
         };
 
         match imported {
@@ -222,14 +234,17 @@ impl Api {
                 out.send(wire::RestoreVolumeResponse { backup: None, read_bytes, items }).await
             }
             // If restic has failed, the node only knows that the archive was truncated.
-            Err(status) => Err(restic.stop().await.map_or(status, unreadable)),
+            Err(import_error) => match restic.stop().await {
+                Some(restic_error) => Err(unreadable(restic_error)),
+                None => Err(import_error),
+            },
         }
     }
 }
 
 /// Sends an archive in chunks, and reports the progress. A read error truncates the archive, which
 /// the node detects.
-async fn copy(
+async fn send_chunks(
     archive: &mut (impl AsyncRead + Unpin),
     chunks: mpsc::Sender<Result<Bytes, Status>>,
     read_bytes: &mut u64,
@@ -238,7 +253,10 @@ async fn copy(
     let mut reported_at = Instant::now();
     loop {
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-        let Ok(count @ 1..) = archive.read_buf(&mut chunk).await else { return };
+        let count = match archive.read_buf(&mut chunk).await {
+            Ok(0) | Err(_) => return,
+            Ok(count) => count,
+        };
         *read_bytes += count as u64;
         if chunks.send(Ok(chunk.freeze())).await.is_err() {
             return;
@@ -287,7 +305,11 @@ fn split_by_namespace(
     (snapshots, others)
 }
 
-fn select(name: &str, id: &str, snapshots: &[ResticSnapshot]) -> Result<ResticSnapshot, Status> {
+fn select_snapshot(
+    name: &str,
+    id: &str,
+    snapshots: &[ResticSnapshot],
+) -> Result<ResticSnapshot, Status> {
     let id = Some(id).filter(|id| !id.is_empty());
     match select_backup(name, id, snapshots, unix_ms()) {
         Ok(snapshot) => Ok(snapshot.clone()),
@@ -312,7 +334,8 @@ fn parse_page_token(token: &str) -> Result<Option<Position<'_>>, Status> {
     parsed.map(Some).ok_or_else(|| invalid("page_token", "is not a token of this list"))
 }
 
-/// Returns one page of backups, newest first, and the token of the next page.
+/// Returns one page of backups, newest first, and the token of the next page, which is empty after
+/// the last page. A `size` of zero asks for the default.
 fn page(
     mut snapshots: Vec<ResticSnapshot>,
     after: Option<Position<'_>>,

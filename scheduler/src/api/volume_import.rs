@@ -43,12 +43,12 @@ pub(super) struct Import {
 }
 
 impl Import {
-    /// Chooses the node for the volumes of `task`. `id` renames an archive's only volume, and
-    /// `number` identifies the request.
+    /// Chooses the node for the volumes of `task`. `rename_to` renames an archive's only volume,
+    /// and `number` identifies the request.
     pub(super) fn plan(
         state: &State,
         task: TaskId,
-        id: Option<VolumeId>,
+        rename_to: Option<VolumeId>,
         number: u64,
     ) -> Result<Import, Status> {
         if state.identity().hold().is_some() {
@@ -60,9 +60,9 @@ impl Import {
             .ok_or_else(|| no_node("no node is ready to import the volume; start a node agent"))?;
         let start = internal::StoreVolumeStart {
             task: task.to_string(),
-            name: id.map(|id| id.name).unwrap_or_default(),
+            name: rename_to.map(|id| id.name).unwrap_or_default(),
             max_bytes,
-            // The cluster's clock doesn't advance between log entries.
+            // The wall clock, because the state's clock doesn't advance between log entries.
             created_ms: dray_host::clock::unix_ms(),
             number,
         };

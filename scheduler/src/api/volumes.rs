@@ -106,7 +106,13 @@ impl VolumeService for Api {
         &self,
         request: Request<wire::ExportVolumeRequest>,
     ) -> RpcResult<Self::ExportVolumeStream> {
-        self.export(&request.into_inner().name, true).await.map(Response::new)
+        let source = self.locate_export(&request.into_inner().name).await?;
+        for volume in &source.volumes {
+            let detail = format!("from {}", source.node);
+            self.audit_access(format!("volume/{}", volume.id), "Export", detail).await?;
+        }
+
+        self.stream_export(source).await.map(Response::new)
     }
 
     async fn import_volume(
@@ -137,23 +143,38 @@ impl VolumeService for Api {
     }
 }
 
+/// The volumes to export, and the node that holds them.
+struct ExportSource {
+    node: NodeName,
+    address: SocketAddr,
+    volumes: Vec<Volume>,
+}
+
 impl Api {
-    /// Streams a snapshot of a volume, or of all volumes of a task. With `is_audited`, each
-    /// volume's export is recorded; scheduled backups go without.
-    pub(crate) async fn export(
+    /// Streams a snapshot of a task's volumes. Unlike a user's export, this records no access to
+    /// each volume.
+    pub(crate) async fn export_for_backup(
         &self,
-        name: &str,
-        is_audited: bool,
+        task: &str,
     ) -> Result<ResponseStream<wire::Chunk>, Status> {
+        let source = self.locate_export(task).await?;
+        self.stream_export(source).await
+    }
+
+    /// Authorizes the export of a volume, or of all volumes of a task, and finds them.
+    async fn locate_export(&self, name: &str) -> Result<ExportSource, Status> {
         let (task, id) = parse_selection(name, "name")?;
         self.authorize(&[format!("volume/{name}")], "").await?;
         let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
-        let (node, address, volumes) = found.map_err(refusal_status)?;
-        for volume in volumes.iter().filter(|_| is_audited) {
-            self.audit_access(format!("volume/{}", volume.id), "Export", format!("from {node}"))
-                .await?;
-        }
+        found.map_err(refusal_status)
+    }
 
+    /// Streams a snapshot of volumes from their node.
+    async fn stream_export(
+        &self,
+        source: ExportSource,
+    ) -> Result<ResponseStream<wire::Chunk>, Status> {
+        let ExportSource { node, address, volumes } = source;
         let dirs =
             volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
         let request = internal::ReadVolumesRequest { dirs: dirs.collect() };
@@ -204,7 +225,7 @@ fn locate_volumes(
     state: &State,
     task: &TaskId,
     id: Option<&VolumeId>,
-) -> Result<(NodeName, SocketAddr, Vec<Volume>), Refusal> {
+) -> Result<ExportSource, Refusal> {
     let volumes: Vec<Volume> = match id {
         Some(id) => vec![state.require_volume(id)?.clone()],
         None => {
@@ -216,7 +237,7 @@ fn locate_volumes(
     let Volume { id, node, .. } = &volumes[0];
     let lost = || Refusal::VolumeNodeLost { id: id.clone(), node: node.clone() };
     let node = state.node(node).filter(|node| node.is_ready()).ok_or_else(lost)?;
-    Ok((node.name.clone(), node.info.peer_address, volumes))
+    Ok(ExportSource { node: node.name.clone(), address: node.info.peer_address, volumes })
 }
 
 impl Kind for wire::Volume {

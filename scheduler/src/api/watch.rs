@@ -30,6 +30,8 @@ use crate::raft::ring::Compacted;
 const CHUNK_LEN: usize = 256;
 /// A chunk of large objects ends earlier, at this size.
 const CHUNK_BYTES: usize = 128 << 10;
+/// Stands for the hash of an object that the client of a resumed watch got from an earlier one.
+const UNKNOWN_HASH: u64 = 0;
 
 impl From<Compacted> for Status {
     fn from(compacted: Compacted) -> Status {
@@ -38,13 +40,13 @@ impl From<Compacted> for Status {
 }
 
 impl Api {
-    /// Starts a watch after a log index, or with all objects if that is zero. `message` builds each
-    /// response.
+    /// Starts a watch after a log index, or with all objects if that is zero. `make_response`
+    /// builds a response from its event type, object and index.
     pub(super) async fn watch<K: Kind, M: Send + 'static>(
         &self,
         selection: Selection<K>,
         after_index: u64,
-        message: fn(WatchEventType, Option<K>, u64) -> M,
+        make_response: fn(WatchEventType, Option<K>, u64) -> M,
     ) -> RpcResult<ResponseStream<M>> {
         let state = self.snapshot().await?;
         if after_index > state.applied() {
@@ -56,22 +58,18 @@ impl Api {
         }
 
         let api = self.clone();
-        let sent = BTreeMap::new();
-        let volatile = BTreeSet::new();
-        let is_catching_up = after_index > 0;
-
         Ok(produce(move |out| {
-            Watch {
+            let watch = Watch {
                 api,
                 selection,
                 index: after_index,
-                is_catching_up,
-                sent,
-                volatile,
-                message,
+                is_catching_up: after_index > 0,
+                sent: BTreeMap::new(),
+                volatile: BTreeSet::new(),
+                make_response,
                 out,
-            }
-            .run()
+            };
+            watch.run()
         }))
     }
 }
@@ -83,12 +81,11 @@ struct Watch<K: Kind, M> {
     index: u64,
     /// Whether this is the first batch of a resumed watch, whose client may have any object.
     is_catching_up: bool,
-    /// The objects that the client has, each with its hash as it was last sent, or zero if that is
-    /// unknown.
+    /// The objects that the client has, each with its hash as it was last sent.
     sent: BTreeMap<K::Id, u64>,
     /// The objects that can change without a log entry that affects them.
     volatile: BTreeSet<K::Id>,
-    message: fn(WatchEventType, Option<K>, u64) -> M,
+    make_response: fn(WatchEventType, Option<K>, u64) -> M,
     out: Sender<M>,
 }
 
@@ -99,23 +96,19 @@ impl<K: Kind, M> Watch<K, M> {
         let raft = self.api.cluster.handle().clone();
         let mut applied = raft.subscribe_applied();
         let mut status = raft.subscribe_status();
-        // The leader may have been lost since the read barrier, so the first wait must end at once
-        // and check that.
+        // The leader may have been lost before this subscription. So the first wait below must end
+        // at once, and reach `require_leader`.
         status.mark_changed();
-        self.start().await?;
+
+        if self.is_catching_up {
+            self.assume_client_has_all();
+        } else {
+            self.send_all().await?;
+        }
 
         let mut recheck_at = Instant::now();
         loop {
-            // The ring holds the changes of the latest log entries. The watch fails if it has
-            // fallen behind the ring.
-            let (state, changes) = raft.view_with_ring(|state, ring| {
-                ring.after(self.index).map(|changes| {
-                    (state.clone(), changes.into_iter().cloned().collect::<Vec<_>>())
-                })
-            })?;
-            let mut ids = K::affected(&state, &changes.iter().collect());
-            let index = state.applied();
-            drop((state, changes));
+            let (mut ids, index) = self.affected_since_last_batch()?;
 
             // Volatile objects can change without a log entry, so they are rendered again
             // periodically. Those rechecks take at most a tenth of the time.
@@ -124,7 +117,7 @@ impl<K: Kind, M> Watch<K, M> {
                 ids.extend(self.volatile.iter().cloned());
             }
 
-            let render_time = self.send(ids.into_iter().collect(), index).await?;
+            let render_time = self.send_batch(ids.into_iter().collect(), index).await?;
             self.is_catching_up = false;
             if is_recheck {
                 recheck_at = Instant::now() + RECHECK_INTERVAL.max(10 * render_time);
@@ -144,61 +137,75 @@ impl<K: Kind, M> Watch<K, M> {
         }
     }
 
-    /// Sends all existing objects, and then `Synced`. A resumed watch sends nothing here. It only
-    /// notes which objects the client may have, and which may have changed without a log entry.
-    async fn start(&mut self) -> Result<(), Status> {
-        let (state, since_ms) = self
-            .api
-            .cluster
-            .handle()
-            .view_with_ring(|state, ring| (state.clone(), ring.clock_ms_at(self.index)));
+    /// Returns the objects that the log entries after `self.index` affect, and the index of the
+    /// last of those entries. Fails if the ring of recent changes no longer reaches back that far.
+    fn affected_since_last_batch(&self) -> Result<(BTreeSet<K::Id>, u64), Compacted> {
+        let (state, changes) = self.api.cluster.handle().view_with_ring(|state, ring| {
+            ring.after(self.index)
+                .map(|changes| (state.clone(), changes.into_iter().cloned().collect::<Vec<_>>()))
+        })?;
 
-        if self.is_catching_up {
-            for (id, record) in self.selection.records(&state, None) {
-                // The hash of the client's copy is unknown, which zero stands for.
-                self.sent.insert(id.clone(), 0);
-                self.volatile.extend(K::is_volatile(&state, record, since_ms).then(|| id.clone()));
+        let ids = K::affected(&state, &changes.iter().collect());
+        Ok((ids, state.applied()))
+    }
+
+    /// Starts a resumed watch: notes that its client may have any selected object, and which of
+    /// them may have changed without a log entry since it was interrupted.
+    fn assume_client_has_all(&mut self) {
+        let raft = self.api.cluster.handle();
+        let (state, since_ms) =
+            raft.view_with_ring(|state, ring| (state.clone(), ring.clock_ms_at(self.index)));
+
+        for (id, record) in self.selection.records(&state, None) {
+            self.sent.insert(id.clone(), UNKNOWN_HASH);
+            if K::is_volatile(&state, record, since_ms) {
+                self.volatile.insert(id.clone());
             }
-            return Ok(());
         }
+    }
 
+    /// Starts a new watch: sends all selected objects, and then `Synced`.
+    async fn send_all(&mut self) -> Result<(), Status> {
+        let state = self.api.cluster.handle().view(State::clone);
         let ids = self.selection.records(&state, None).map(|(id, _)| id.clone()).collect();
         let index = state.applied();
         drop(state);
+
         // These responses carry index zero, so a client that is interrupted before `Synced` starts
         // over.
-        self.send(ids, 0).await?;
+        self.send_batch(ids, 0).await?;
         self.index = index;
 
-        self.out.send((self.message)(WatchEventType::Synced, None, index)).await
+        self.out.send((self.make_response)(WatchEventType::Synced, None, index)).await
     }
 
     /// Sends those of the objects `ids` that have changed for the client, and advances the watch to
     /// `index`. Returns how long rendering took.
-    async fn send(&mut self, ids: Vec<K::Id>, index: u64) -> Result<Duration, Status> {
+    async fn send_batch(&mut self, ids: Vec<K::Id>, index: u64) -> Result<Duration, Status> {
         // Only the batch's last response may carry `index`. Each update is therefore held back
         // until another one shows that it isn't the last.
         let mut held_back = None;
         let mut render_time = Duration::ZERO;
         let mut remaining_ids = ids.iter();
         while remaining_ids.len() > 0 {
+            // Rendering counts against the caller's share of this scheduler's time.
             let turn = self.api.turn().await;
             let started = Instant::now();
-            let updates =
-                self.updates(&self.api.stale_snapshot(), remaining_ids.by_ref().take(CHUNK_LEN));
+            let updates = self
+                .render_updates(&self.api.stale_snapshot(), remaining_ids.by_ref().take(CHUNK_LEN));
             render_time += started.elapsed();
             drop(turn);
 
             for update in updates {
                 if let Some((event, object)) = held_back.replace(update) {
-                    self.out.send((self.message)(event, Some(object), self.index)).await?;
+                    self.out.send((self.make_response)(event, Some(object), self.index)).await?;
                 }
             }
         }
 
         self.index = index;
         if let Some((event, object)) = held_back {
-            self.out.send((self.message)(event, Some(object), index)).await?;
+            self.out.send((self.make_response)(event, Some(object), index)).await?;
         }
 
         Ok(render_time)
@@ -208,7 +215,7 @@ impl<K: Kind, M> Watch<K, M> {
     /// that isn't selected counts as deleted.
     ///
     /// Stops after `CHUNK_BYTES`, and leaves the rest of `ids` unconsumed.
-    fn updates<'a>(
+    fn render_updates<'a>(
         &mut self,
         state: &State,
         mut ids: impl Iterator<Item = &'a K::Id>,
@@ -221,18 +228,19 @@ impl<K: Kind, M> Watch<K, M> {
         {
             let record =
                 K::table(state).get(id).filter(|record| self.selection.selects(state, id, record));
-            // These objects never change, so nothing is remembered about them.
+            // An append-only kind's objects never change, so nothing is remembered about them.
             if K::IS_APPEND_ONLY {
-                updates.extend(record.map(|record| (WatchEventType::Put, view.render(id, record))));
+                if let Some(record) = record {
+                    updates.push((WatchEventType::Put, view.render(id, record)));
+                }
                 continue;
             }
 
             self.volatile.remove(id);
             let Some(record) = record else {
+                let was_sent = self.sent.remove(id).is_some();
                 // The client of a resumed watch may have an object that this watch has never sent.
-                if self.sent.remove(id).is_some()
-                    || (self.is_catching_up && self.selection.admits_name(state, id))
-                {
+                if was_sent || (self.is_catching_up && self.selection.admits_name(state, id)) {
                     updates.push((WatchEventType::Deleted, K::named(K::name_of(id))));
                 }
                 continue;
@@ -246,7 +254,8 @@ impl<K: Kind, M> Watch<K, M> {
             bytes += encoded.len();
 
             let hash = digest(&encoded);
-            if self.sent.insert(id.clone(), hash) != Some(hash) {
+            let previous_hash = self.sent.insert(id.clone(), hash);
+            if previous_hash != Some(hash) {
                 updates.push((WatchEventType::Put, object));
             }
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dray_api::manifest::Definition;
-use dray_api::wait::{READY, last_release, release};
+use dray_api::wait::{READY, judge_revision, last_release};
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
 use dray_model::job::JobRun;
@@ -43,7 +43,7 @@ impl WorkloadService for Api {
         }
         let revision =
             if revision == 0 { last_release(self.get(&name).await?.get_ref()) } else { revision };
-        self.wait(&name, READY, timeout, |workload, _| release(workload, revision)).await
+        self.wait(&name, READY, timeout, |workload, _| judge_revision(workload, revision)).await
     }
 
     async fn put_workload(
@@ -115,11 +115,10 @@ impl WorkloadService for Api {
         // pull policy `Always` are pulled first.
         let containers =
             &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;
-        for container in containers
-            .iter()
-            .filter(|container| container.image_pull_policy == PullPolicy::Always && !validate_only)
-        {
-            self.ensure_image(id.namespace(), container, None).await?;
+        for container in containers {
+            if container.image_pull_policy == PullPolicy::Always && !validate_only {
+                self.ensure_image(id.namespace(), container, None).await?;
+            }
         }
 
         self.update(&name, &etag, options, |name| Op::RestartWorkload { name }).await

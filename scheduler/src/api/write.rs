@@ -27,13 +27,17 @@ impl Api {
     ) -> Result<(State, Reply), Status> {
         options.check()?;
         self.authorize(&objects_of(&op), options.detail()).await?;
-        self.write_checked(&self.stale_snapshot(), op, options, None).await?.map_err(refusal_status)
+        self.write_authorized(&self.stale_snapshot(), op, options, None)
+            .await?
+            .map_err(refusal_status)
     }
 
-    /// Like [`Api::write`], for a caller that has checked the options, has authorized the write,
-    /// and inspects a refusal. `before` must be from after a read barrier, unless a precondition
-    /// makes up for that.
-    pub(super) async fn write_checked(
+    /// Rehearses `op` on the snapshot `before`, and proposes it unless it is refused, a dry run or
+    /// a retry of an applied request. The inner result has the state machine's refusal.
+    ///
+    /// The caller has validated `options` and authorized the write. `before` must be from after a
+    /// read barrier, unless `precondition` makes up for that.
+    pub(super) async fn write_authorized(
         &self,
         before: &State,
         op: Op,
@@ -43,8 +47,8 @@ impl Api {
         let request_id = self.scoped_request_id(&options);
         let is_already_applied = before.has_applied(&request_id) && !options.validate_only;
         if is_already_applied {
-            // The rehearsal below returns the first attempt's reply, and nothing is proposed. The
-            // log thus checks no precondition, so the caller's access is confirmed here.
+            // A retry is not proposed, so the log checks no precondition. The caller's access is
+            // therefore confirmed here.
             self.confirm_caller().await?;
         }
 
@@ -56,6 +60,7 @@ impl Api {
         let now_ms = self.cluster.handle().now_ms(before);
         let command = Command {
             now_ms,
+            // With a known ID, the state machine answers from its record of the first attempt.
             request_id: is_already_applied.then(|| request_id.clone()),
             op,
             by: self.user(),

@@ -46,11 +46,13 @@ pub async fn report(cluster: Cluster, reporter: HealthReporter) {
         } else {
             ServingStatus::NotServing
         };
-        if reported.replace(current) != Some(current) {
+        if reported != Some(current) {
+            reported = Some(current);
             // The empty name stands for the whole server.
             reporter.set_service_status("", current).await;
         }
 
+        // A scheduler also becomes stale by the mere passing of time, hence the timer.
         // Cancel safe: all arms only wait. The senders live as long as `cluster`.
         let _ = tokio::select! {
             changed = status.changed() => changed,

@@ -1,6 +1,7 @@
 //! A scheduler's own part in the membership: checking that it fits in, announcing its address, and
 //! noticing that it was removed.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -34,29 +35,25 @@ pub struct Removed;
 /// # Errors
 /// Fails if their lease settings differ. A copy of a scheduler that still runs at another address
 /// is quarantined, or it would take the original's place as soon as that restarts.
-pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
+pub async fn check_against_running_schedulers(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     let own = cluster.local_status();
     let members = cluster.peers().members();
-    // If the log has another address for this scheduler, it has either moved or been copied. It is
-    // a copy if another process, which has a different nonce, still answers there.
     let recorded_address = members.current().get(&own.id).map(|member| member.address);
-    if let Some(former_address) = recorded_address.filter(|address| *address != cluster.address()) {
-        let channel = cluster
-            .peers()
-            .connect(former_address, ExpectedPeer::Exactly(Peer::Scheduler(own.id)))?;
-        if let Ok(other) = cluster.fetch_status(channel).await
-            && other.cluster_id == own.cluster_id
-            && other.nonce != own.nonce
-        {
-            let reason = format!(
-                "scheduler {} already runs at {former_address}, and its copy could vote twice",
-                own.id
-            );
-            return Err(quarantine(data_dir, reason).into());
-        }
+
+    // If the log has another address for this scheduler, it has either moved or been copied.
+    if let Some(former_address) = recorded_address
+        && former_address != cluster.address()
+        && is_original_running(cluster, &own, former_address).await?
+    {
+        let reason = format!(
+            "scheduler {} already runs at {former_address}, and its copy could vote twice",
+            own.id
+        );
+        return Err(quarantine(data_dir, reason).into());
     }
 
-    if recorded_address.is_none() && !own.cluster_id.is_empty() {
+    let has_data = !own.cluster_id.is_empty();
+    if has_data && recorded_address.is_none() {
         let ids: Vec<_> = members.current().keys().collect();
         tracing::warn!(
             "the data lists schedulers {ids:?}, but the configured ID is {}; see docs/recovery.md",
@@ -73,6 +70,20 @@ pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     }
 
     Ok(())
+}
+
+/// Whether another process answers at `address` as the same scheduler of the same cluster.
+async fn is_original_running(
+    cluster: &Cluster,
+    own: &VoterStatus,
+    address: SocketAddr,
+) -> Result<bool> {
+    let same_id = ExpectedPeer::Exactly(Peer::Scheduler(own.id));
+    let channel = cluster.peers().connect(address, same_id)?;
+    let Ok(other) = cluster.fetch_status(channel).await else { return Ok(false) };
+
+    // Each process draws its own nonce.
+    Ok(other.cluster_id == own.cluster_id && other.nonce != own.nonce)
 }
 
 /// The error with which `cluster` refuses calls from its former member `id`.
@@ -114,7 +125,7 @@ fn describe_timing(VoterStatus { id, lease_ms, loss_ms, .. }: &VoterStatus) -> S
 ///
 /// The scheduler's own log doesn't decide that: until another member has persisted the commit of
 /// the removal, that member may still need this one's vote.
-pub async fn announce(cluster: &Cluster) -> Removed {
+pub async fn announce_until_removed(cluster: &Cluster) -> Removed {
     let id = cluster.id();
     let address = cluster.address();
     loop {

@@ -89,8 +89,9 @@ async fn back_up(
     let own_settings = settings.clone();
     spawn_blocking(move || write_if_due(&own_cluster, &own_settings)).await??;
 
-    if let Some(command) = &settings.copy_command
-        && let Some((_, newest)) = list(&settings.dir, &prefix(cluster))?.pop()
+    let Some(command) = &settings.copy_command else { return Ok(()) };
+    let mut oldest_first = list(&settings.dir, &prefix(cluster))?;
+    if let Some((_, newest)) = oldest_first.pop()
         && copied.as_ref() != Some(&newest)
     {
         copy(command, &newest, data_dir)
@@ -121,17 +122,17 @@ fn write_if_due(
     StateBackup { dir, interval, keep, .. }: &StateBackup,
 ) -> Result<()> {
     // A state on hold may be outdated, and must not displace better backups.
-    if cluster
+    let is_empty_or_on_hold = cluster
         .handle()
-        .view(|state| state.identity().cluster().is_none() || state.identity().is_on_hold())
-    {
+        .view(|state| state.identity().cluster().is_none() || state.identity().is_on_hold());
+    if is_empty_or_on_hold {
         return Ok(());
     }
 
     let prefix = prefix(cluster);
-    let mut files =
+    let earlier =
         list(dir, &prefix).with_context(|| format!("failed to list {}", dir.display()))?;
-    if files.iter().any(|(written, _)| written.elapsed().is_ok_and(|age| age < *interval)) {
+    if earlier.iter().any(|(written, _)| written.elapsed().is_ok_and(|age| age < *interval)) {
         return Ok(());
     }
 
@@ -141,11 +142,10 @@ fn write_if_due(
     replace_file_durably(&path, &create(cluster)?)
         .with_context(|| format!("failed to write {}", path.display()))?;
     tracing::info!(path = %path.display(), "backed up the cluster's state");
-    // `files` has the earlier backups, oldest first. The new one counts as one of the `keep`, even
-    // if it has overwritten one of the same name.
-    files.retain(|(_, other)| *other != path);
 
-    for (_, old) in files.iter().rev().skip(keep - 1) {
+    // The new backup counts as one of the `keep`. It may have overwritten one of the same name.
+    let newest_first = earlier.iter().rev().map(|(_, old)| old).filter(|old| **old != path);
+    for old in newest_first.skip(keep - 1) {
         std::fs::remove_file(old).with_context(|| format!("failed to remove {}", old.display()))?;
     }
 

@@ -42,8 +42,16 @@ pub struct Renewer {
     key: PublicKey,
     /// The name of the CA that has issued the daemon's certificate.
     issuer: String,
-    /// The oldest and newest trusted CA and the revoked keys that the daemon was last sent.
-    sent: Option<(u32, u32, OrdMap<String, u64>)>,
+    /// What the daemon was last told to trust.
+    sent: Option<Trusted>,
+}
+
+/// Which certificates a daemon accepts. A CA has the number of its cluster key.
+#[derive(Debug, PartialEq)]
+struct Trusted {
+    oldest_ca: u32,
+    newest_ca: u32,
+    revoked: OrdMap<String, u64>,
 }
 
 impl Renewer {
@@ -67,19 +75,17 @@ impl Renewer {
     pub fn next(&mut self, cluster: &Cluster) -> Result<Option<Renewal>, Status> {
         let key = cluster.vault().key();
         let time_ms = cluster.now_ms();
-        let (oldest_ca, revoked) = cluster
-            .handle()
-            .view(|state| (oldest_trusted(state, key.number()), state.trust().revoked.clone()));
+        let trusted = cluster.handle().view(|state| Trusted {
+            oldest_ca: oldest_trusted(state, key.number()),
+            newest_ca: key.number(),
+            revoked: state.trust().revoked.clone(),
+        });
         let lifetime_ms =
             u64::try_from(cluster.certificate_lifetime().as_millis()).unwrap_or(u64::MAX);
 
-        // A certificate is renewed after a third of its lifetime, or if it is valid for longer than
-        // a new one would be. The extra 1000 ms allow for its expiry being rounded up to a second.
-        let is_fresh = (lifetime_ms / 3 * 2..=lifetime_ms + 1000)
-            .contains(&self.subject.expires_ms.saturating_sub(time_ms));
-        let is_due = !is_fresh || self.issuer != key.issuer_name();
-        let trusted = Some((oldest_ca, key.number(), revoked.clone()));
-        if !is_due && self.sent == trusted {
+        let remaining_ms = self.subject.expires_ms.saturating_sub(time_ms);
+        let is_due = !is_fresh(remaining_ms, lifetime_ms) || self.issuer != key.issuer_name();
+        if !is_due && self.sent.as_ref() == Some(&trusted) {
             return Ok(None);
         }
 
@@ -94,10 +100,18 @@ impl Renewer {
             self.issuer = key.issuer_name();
         }
 
-        self.sent = trusted;
-        let revoked_keys = revoked.keys().cloned().collect();
-        Ok(Some(Renewal { certificate, roots: key.roots_since(oldest_ca), revoked_keys, time_ms }))
+        let roots = key.roots_since(trusted.oldest_ca);
+        let revoked_keys = trusted.revoked.keys().cloned().collect();
+        self.sent = Some(trusted);
+        Ok(Some(Renewal { certificate, roots, revoked_keys, time_ms }))
     }
+}
+
+/// Whether a certificate needs no renewal yet. It is renewed after a third of its lifetime, or if
+/// it is valid for longer than a new one would be.
+fn is_fresh(remaining_ms: u64, lifetime_ms: u64) -> bool {
+    // The extra 1000 ms allow for its expiry being rounded up to a second.
+    (lifetime_ms / 3 * 2..=lifetime_ms + 1000).contains(&remaining_ms)
 }
 
 /// Returns the number of the oldest trusted CA, given the newest one in this scheduler's file.
@@ -130,7 +144,7 @@ pub fn own_credentials(config: &Config, vault: &Vault) -> anyhow::Result<Credent
 /// # Errors
 /// Fails if `credentials` has no certificate, or if the first renewal fails. The loop logs later
 /// failures and retries.
-pub fn renew_own(
+pub fn start_renewing(
     cluster: Cluster,
     credentials: Credentials,
 ) -> anyhow::Result<impl Future<Output = ()>> {
@@ -145,22 +159,26 @@ pub fn renew_own(
 
     renew(&cluster, &credentials, &mut renewer)?;
 
-    Ok(async move {
-        let mut last_error = None;
-        loop {
-            sleep(RENEW_INTERVAL).await;
-            let installed = install_key(&cluster).await;
-            let renewed = renew(&cluster, &credentials, &mut renewer);
+    Ok(keep_renewing(cluster, credentials, renewer))
+}
 
-            let error = installed.and(renewed).err().map(|error| format!("{error:#}"));
-            if error != last_error
-                && let Some(error) = &error
-            {
-                tracing::error!("failed to update this scheduler's keys: {error}");
-            }
-            last_error = error;
+/// Saves each new cluster key, and renews this scheduler's credentials. Never returns.
+async fn keep_renewing(cluster: Cluster, credentials: Credentials, mut renewer: Renewer) {
+    let mut last_error = None;
+    loop {
+        sleep(RENEW_INTERVAL).await;
+        let installed = install_key(&cluster).await;
+        let renewed = renew(&cluster, &credentials, &mut renewer);
+
+        // A lasting failure is logged once.
+        let error = installed.and(renewed).err().map(|error| format!("{error:#}"));
+        if error != last_error
+            && let Some(error) = &error
+        {
+            tracing::error!("failed to update this scheduler's keys: {error}");
         }
-    })
+        last_error = error;
+    }
 }
 
 fn renew(

@@ -90,12 +90,13 @@ impl Vault {
         let mut values = SealedValues::new();
         for (key, value) in entries {
             let path = format!("{id}/{key}");
-            let sealed = match secret.and_then(|secret| secret.values.get(key)) {
-                Some(old) if keys.open(&path, old).is_ok_and(|plain| plain == *value) => {
-                    // The state machine sets `changed_ms` when it applies the write.
-                    SealedValue { changed_ms: 0, ..old.clone() }
-                }
-                _ => keys.seal(state.trust().key_number(), &path, value)?,
+            let stored = secret.and_then(|secret| secret.values.get(key));
+            let unchanged =
+                stored.filter(|stored| keys.open(&path, stored).is_ok_and(|plain| plain == *value));
+            let sealed = match unchanged {
+                // The state machine sets `changed_ms` when it applies the write.
+                Some(stored) => SealedValue { changed_ms: 0, ..stored.clone() },
+                None => keys.seal(state.trust().key_number(), &path, value)?,
             };
             values.insert(key.clone(), sealed);
         }
@@ -211,6 +212,7 @@ impl Keys {
             key_number,
             fingerprint: u64::from_le_bytes(prefix(&hash)),
             needs_file: !fits_variable(value),
+            // The state machine sets this when it applies the write.
             changed_ms: 0,
         })
     }

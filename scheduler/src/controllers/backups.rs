@@ -137,26 +137,14 @@ impl Backups {
             run_ms: backup.run_ms,
         };
 
-        match unless_idle(repository.open(backup.may_create))
-            .await
-            .context("the repository doesn't respond")?
-        {
-            // The schedule asks for the repository to be created, so explain why it wasn't.
-            Err(error @ BackupError::NoRepository { .. }) if spec.create_repository => {
-                bail!(
-                    "{error}; it has had backups, so it isn't created again unless you delete and \
-                     apply this schedule"
-                )
-            }
-            opened => opened?,
-        };
+        open_repository(&repository, backup).await?;
 
-        let snapshots = unless_idle(repository.snapshots()).await??;
+        let snapshots = with_idle_timeout(repository.snapshots()).await??;
         let now_ms = unix_ms();
-        let existing = group.existing(&snapshots, spec.interval, now_ms);
+        let existing_ms = group.existing(&snapshots, spec.interval, now_ms);
         drop(snapshots);
 
-        if let Some(taken_ms) = existing {
+        if let Some(taken_ms) = existing_ms {
             result.success_ms = taken_ms;
         } else {
             let save_timeout =
@@ -172,10 +160,9 @@ impl Backups {
         result.stored_run_ms = backup.run_ms.unwrap_or(result.stored_run_ms);
 
         let keep = RetentionPolicy { last: backup.keep_last(), within: spec.keep_within };
-        let delete_expired = async {
-            anyhow::Ok(timeout(PRUNE_TIMEOUT, repository.forget_expired(&group, keep)).await??)
-        };
-        delete_expired.await.context("the backup is stored, but expired ones could not be deleted")
+        delete_expired(&repository, &group, keep)
+            .await
+            .context("the backup is stored, but expired ones could not be deleted")
     }
 
     /// Stores a backup, and counts its size in `read_bytes`.
@@ -190,17 +177,17 @@ impl Backups {
         if let Err(error) = self.export(backup, &mut upload, read_bytes).await {
             return Err(upload.abort(format!("{error:#}")).await.into());
         }
-        // Volumes are exported by name, and may have been replaced meanwhile. The commit compares
-        // them with those in an up-to-date state.
-        self.cluster.local_read_index().await?;
 
+        // Volumes are exported by name, and may have been replaced meanwhile, so the commit
+        // compares them with the current ones. Only a confirmed leader's state has those.
+        self.cluster.local_read_index().await?;
         let current: Volumes = self
             .state()
             .volumes()
             .of_slot(&backup.task)
             .map(|volume| (volume.id.to_string(), volume.created_ms))
             .collect();
-        Ok(unless_idle(upload.commit(&current)).await??)
+        Ok(with_idle_timeout(upload.commit(&current)).await??)
     }
 
     /// Streams a snapshot of the task's volumes from their node to restic, and counts its size in
@@ -214,11 +201,12 @@ impl Backups {
         let task = backup.task.to_string();
         let failed =
             |status: tonic::Status| anyhow!("failed to export the volumes: {}", status.message());
-        let mut chunks = unless_idle(self.api.export(&task, false)).await?.map_err(failed)?;
+        let mut chunks =
+            with_idle_timeout(self.api.export_for_backup(&task)).await?.map_err(failed)?;
         let mut size_bytes = 0;
-        while let Some(chunk) = unless_idle(chunks.next()).await? {
+        while let Some(chunk) = with_idle_timeout(chunks.next()).await? {
             let data = chunk.map_err(failed)?.data;
-            unless_idle(upload.input.write_all(&data))
+            with_idle_timeout(upload.input.write_all(&data))
                 .await?
                 .context("failed to write to restic")?;
             size_bytes += data.len() as u64;
@@ -237,7 +225,31 @@ impl Backups {
     }
 }
 
-async fn unless_idle<T>(step: impl Future<Output = T>) -> Result<T> {
+/// Opens a backup's repository, creating it if the backup may.
+async fn open_repository(repository: &Repository, backup: &Backup) -> Result<()> {
+    let opened = with_idle_timeout(repository.open(backup.may_create))
+        .await
+        .context("the repository doesn't respond")?;
+
+    match opened {
+        // The schedule asks for the repository to be created, so explain why it wasn't.
+        Err(error @ BackupError::NoRepository { .. }) if backup.spec.create_repository => bail!(
+            "{error}; it has had backups, so it isn't created again unless you delete and apply \
+             this schedule"
+        ),
+        other => Ok(other?),
+    }
+}
+
+async fn delete_expired(
+    repository: &Repository,
+    group: &BackupGroup,
+    keep: RetentionPolicy,
+) -> Result<()> {
+    Ok(timeout(PRUNE_TIMEOUT, repository.forget_expired(group, keep)).await??)
+}
+
+async fn with_idle_timeout<T>(step: impl Future<Output = T>) -> Result<T> {
     timeout(IDLE_TIMEOUT, step)
         .await
         .map_err(|_| anyhow!("no progress for {} minutes", IDLE_TIMEOUT.as_secs() / 60))

@@ -16,9 +16,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use caddy::{Caddy, VALIDATED_PEM};
+use caddy::{Caddy, VALIDATED_PEM, Verdict};
 use dray_model::event::EventLevel;
-use dray_model::ingress::{self, CADDYFILE_KEY, HostStatus, ROUTES_DIR, TlsMode, covers};
+use dray_model::ingress::{
+    self, CADDYFILE_KEY, Certificate, HostStatus, ROUTES_DIR, TlsMode, covers,
+};
 use dray_model::namespace::NamespaceSpec;
 use dray_model::object::StatusEntry;
 use dray_model::secret::{PutMode, SecretEntries, SecretId, SecretKind};
@@ -52,7 +54,24 @@ pub struct IngressController {
 type Errors = BTreeMap<String, String>;
 
 /// Why Caddy has refused sections, by the digest of each one's text.
-type Verdicts = BTreeMap<u64, String>;
+type Refusals = BTreeMap<u64, String>;
+
+/// One part of the Caddyfile: the global options, or the routes of one host.
+struct Section {
+    text: String,
+    /// The file with the host's certificate, if that comes from a secret.
+    pem: Option<Pem>,
+}
+
+/// What the last attempt to configure Caddy has found.
+#[derive(Default)]
+struct Attempt {
+    /// Whether Caddy was available throughout, and the inputs haven't changed since.
+    is_complete: bool,
+    errors: Errors,
+    /// Spares Caddy from validating the same invalid texts again.
+    refusals: Refusals,
+}
 
 impl IngressController {
     /// Runs until the Raft replica stops.
@@ -64,129 +83,110 @@ impl IngressController {
     /// their inputs change. The status is also refreshed at growing intervals, and so is a
     /// configuration that Caddy couldn't validate yet.
     async fn lead(&self) {
-        let mut last_inputs = 0;
-        let mut changed_at = Instant::now();
-        let mut due_at = Instant::now();
-        let mut errors = Errors::new();
-        let mut is_configured = false;
-        let mut verdicts = Verdicts::new();
         let mut last_applied = 0;
+        let mut last_digest = None;
+        let mut changed_at = Instant::now();
+        let mut update_at = Instant::now();
+        let mut last_attempt = Attempt::default();
 
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = self.cluster.handle().view(State::clone);
             // The inputs can change only with a new log entry.
-            if std::mem::replace(&mut last_applied, state.applied()) == state.applied()
-                && Instant::now() < due_at
-            {
+            if state.applied() == last_applied && Instant::now() < update_at {
                 continue;
             }
+            last_applied = state.applied();
 
             // There is nothing to do without an ingress, or while the cluster is on hold.
-            let Some(inputs) = inputs_of(&state) else { continue };
-            // Forget Caddy's refusals while it has no task, because the next Caddy may be another
-            // version.
-            verdicts.retain(|_, _| dray_scheduler_core::ingress::task(&state).is_some());
-            if std::mem::replace(&mut last_inputs, inputs) != inputs {
+            let Some(digest) = digest_of_inputs(&state) else { continue };
+            if dray_scheduler_core::ingress::task(&state).is_none() {
+                // The next Caddy may be another version, which accepts other texts.
+                last_attempt.refusals.clear();
+            }
+            if last_digest != Some(digest) {
+                last_digest = Some(digest);
+                last_attempt.is_complete = false;
                 changed_at = Instant::now();
-                due_at = Instant::now();
-                is_configured = false;
+                update_at = Instant::now();
             }
 
-            if Instant::now() < due_at {
-                continue;
-            }
-
-            let sync = async {
-                if !is_configured {
-                    (errors, is_configured) = self.configure(&state, &mut verdicts).await?;
+            if Instant::now() >= update_at {
+                if let Err(error) = self.update(&state, &mut last_attempt).await {
+                    tracing::info!("failed to update the ingress: {error:#}");
                 }
-                self.observe(&errors).await
-            };
-            if let Err(error) = sync.await {
-                tracing::info!("failed to update the ingress: {error:#}");
-            }
 
-            // A certificate is most likely to arrive soon after a change, so the interval grows
-            // with the time since.
-            due_at = Instant::now() + (changed_at.elapsed() / 4).min(REFRESH_INTERVAL);
+                // A certificate is most likely to arrive soon after a change, so the interval grows
+                // with the time since.
+                update_at = Instant::now() + (changed_at.elapsed() / 4).min(REFRESH_INTERVAL);
+            }
         }
     }
 
-    /// Renders the Caddyfile's sections (the global options, and one per host), and stores each
-    /// changed one that Caddy accepts. `verdicts` remembers Caddy's refusals between calls.
-    ///
-    /// Returns why sections were refused, and whether Caddy was available to validate all of them.
-    async fn configure(&self, state: &State, verdicts: &mut Verdicts) -> Result<(Errors, bool)> {
-        let old = self.stored(state)?;
-        let mut caddy = Caddy::find(state, &self.agents);
-        // `verdicts` is refilled below, so it forgets the texts that no section has anymore.
-        let (mut new, mut errors, mut earlier_refusals) =
-            (Routes::default(), Errors::new(), std::mem::take(verdicts));
-        let user_options =
-            self.open(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
-        let options = caddyfile::options(&String::from_utf8_lossy(&user_options));
+    async fn update(&self, state: &State, last_attempt: &mut Attempt) -> Result<()> {
+        if !last_attempt.is_complete {
+            self.configure(state, last_attempt).await?;
+        }
+        self.record_status(&last_attempt.errors).await
+    }
+
+    /// Renders the Caddyfile's sections, and stores each changed one that Caddy accepts. Replaces
+    /// the findings in `attempt` with its own.
+    async fn configure(&self, state: &State, attempt: &mut Attempt) -> Result<()> {
+        let stored = self.stored_routes(state)?;
+        let mut validator = Validator {
+            caddy: Caddy::find(state, &self.agents),
+            earlier_refusals: std::mem::take(&mut attempt.refusals),
+            refusals: Refusals::new(),
+        };
+        let sections = self.render_sections(state)?;
+
         // Start with the default options and each section's stored version, which remain if the
         // current version is refused.
-        new.file.0.insert(caddyfile::OPTIONS.into(), caddyfile::options(""));
-
-        let sites = Site::all(state).map(|site| (site.section(), self.render(state, &site)));
-        let sections: Vec<_> = [(caddyfile::OPTIONS.to_owned(), Ok((options, None)))]
-            .into_iter()
-            .chain(sites)
-            .collect();
-        for (name, _) in sections.iter() {
-            new.keep(state, &old, name);
+        let mut routes = Routes::default();
+        routes.file.0.insert(caddyfile::OPTIONS.into(), caddyfile::options(""));
+        for (name, _) in &sections {
+            routes.copy_section(state, &stored, name);
         }
 
-        // Replace one section at a time, if it has changed, is within the limits, and is valid.
+        let mut errors = Errors::new();
         for (name, rendered) in sections {
-            let fitted = rendered.and_then(|(text, pem)| {
-                Ok(new
-                    .with(&name, &text, pem.as_ref())?
-                    .map(|with_section| (with_section, text, pem)))
-            });
-            let (with_section, text, pem) = match fitted {
-                Ok(Some(changed)) => changed,
-                Ok(None) => continue,
-                Err(error) => {
-                    errors.insert(name, format!("{error:#}"));
-                    continue;
-                }
-            };
-
-            // `Ok(None)` accepts the section, `Ok(Some(_))` refuses it, and an error means that
-            // Caddy couldn't be asked. The remaining sections then wait for the next call.
-            let verdict = match (earlier_refusals.remove(&digest_of(&text)), &caddy) {
-                (Some(refusal), _) => Ok(Some(refusal)),
-                (None, Some(caddy)) => validate(caddy, &text, pem.as_ref()).await,
-                (None, None) => continue,
-            };
-
-            match verdict {
-                Ok(None) => new = with_section,
-                Ok(Some(refusal)) => {
-                    verdicts.insert(digest_of(&text), refusal.clone());
-                    errors.insert(name, refusal);
-                }
-                Err(error) => {
-                    tracing::info!("failed to validate {name}: {error:#}");
-                    caddy = None;
-                }
+            let updated = update_section(&mut routes, &name, rendered, &mut validator).await;
+            if let Err(error) = updated {
+                errors.insert(name, format!("{error:#}"));
             }
         }
+        attempt.refusals = validator.refusals;
 
-        if new != old {
-            self.store(state, new).await?;
+        if routes != stored {
+            self.store_routes(state, routes).await?;
         }
 
-        Ok((errors, caddy.is_some()))
+        attempt.errors = errors;
+        attempt.is_complete = validator.caddy.is_some();
+        Ok(())
     }
 
-    /// Renders a host's section, and the file with its certificate if that comes from a secret.
-    fn render(&self, state: &State, site: &Site<'_>) -> Result<(String, Option<Pem>)> {
-        let Some(id) = site.tls_secret() else { return Ok((site.render(""), None)) };
-        let values = self.open(state, &id)?;
+    /// Renders the global options, and then each host's section. Returns each with its name.
+    fn render_sections(&self, state: &State) -> Result<Vec<(String, Result<Section>)>> {
+        let user_options =
+            self.open_secret(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
+        let text = caddyfile::options(&String::from_utf8_lossy(&user_options));
+
+        let mut sections = vec![(caddyfile::OPTIONS.to_owned(), Ok(Section { text, pem: None }))];
+        for site in Site::all(state) {
+            sections.push((site.section(), self.render_host(state, &site)));
+        }
+        Ok(sections)
+    }
+
+    /// Renders a host's section. Fails if its certificate comes from a secret, and is unusable.
+    fn render_host(&self, state: &State, site: &Site<'_>) -> Result<Section> {
+        let Some(id) = site.tls_secret() else {
+            return Ok(Section { text: site.render(""), pem: None });
+        };
+
+        let values = self.open_secret(state, &id)?;
         let [chain, key] =
             TLS_KEYS.map(|key| values.get(key).with_context(|| format!("{id} has no key {key}")));
         let content = certificates::bundle(chain?, key?)
@@ -215,13 +215,14 @@ impl IngressController {
 
         // The name sorts before the Caddyfile's, so that the agent writes the file first.
         let name = format!("0-{:016x}.pem", site.inputs());
-        Ok((site.render(&format!("{ROUTES_DIR}/{name}")), Some((name, content))))
+        let text = site.render(&format!("{ROUTES_DIR}/{name}"));
+        Ok(Section { text, pem: Some((name, content)) })
     }
 
     /// Records the status of each host whose section Caddy has loaded or refused.
     ///
     /// The status is stored with the ingress's namespace. `errors` has the refused sections.
-    async fn observe(&self, errors: &Errors) -> Result<()> {
+    async fn record_status(&self, errors: &Errors) -> Result<()> {
         let state = &self.cluster.handle().view(State::clone);
         let (Some(caddy), Some(ingress_namespace)) =
             (Caddy::find(state, &self.agents), state.namespace(ingress::NAMESPACE))
@@ -229,7 +230,7 @@ impl IngressController {
             return Ok(());
         };
 
-        let stored = self.stored(state)?;
+        let stored = self.stored_routes(state)?;
         let sites = Site::all(state).collect::<Vec<_>>();
         let hosts = sites.iter().filter(|site| site.tls() != TlsMode::None).map(|site| site.host);
         // Nothing is recorded until Caddy has loaded the stored Caddyfile.
@@ -240,49 +241,33 @@ impl IngressController {
         };
 
         let orders = certificates::orders(&caddy.log().await?);
+
         // `None` removes a host's status. Every recorded host starts out that way, and the loop
         // takes out those that still exist.
         let mut status_changes: BTreeMap<_, _> =
             ingress_namespace.status.keys().map(|host| (host.clone(), None)).collect();
         let mut warning = None;
         for site in &sites {
-            let old = site.status().cloned().unwrap_or_default();
-            let certificate = served_certificates.remove(site.host);
-            let error = errors.get(&site.section()).cloned();
-            let error =
-                error.or_else(|| errors.get(caddyfile::OPTIONS).map(|_| INVALID_OPTIONS.into()));
-            let is_loaded_or_refused = error.is_some()
-                || self
-                    .render(state, site)
-                    .is_ok_and(|(text, _)| stored.file.0.get(&site.section()) == Some(&text));
-
-            // Caddy's log has only the latest lines. If they have no order for the host, its
-            // previous error stands as long as its certificate is the same.
-            let previous_error =
-                old.certificate_error.clone().filter(|_| certificate == old.certificate);
-            let caddy_orders_certificate =
-                site.tls_secret().is_none() && site.tls() != TlsMode::None;
-            let certificate_error = orders
-                .get(site.host)
-                .cloned()
-                .unwrap_or(previous_error)
-                .filter(|_| caddy_orders_certificate);
-            let new = HostStatus { inputs: site.inputs(), error, certificate, certificate_error };
             status_changes.remove(site.host);
 
-            if is_loaded_or_refused && new != old {
-                let problem =
-                    |status: &HostStatus| status.error.clone().or(status.certificate_error.clone());
-                // One event per update reports a host that has a problem now and had none before.
-                warning = problem(&new)
-                    .filter(|_| problem(&old).is_none())
-                    .map(|why| match errors.get(caddyfile::OPTIONS) {
-                        Some(cause) => format!("the ingress's options: {cause}"),
-                        None => format!("{}: {why}", site.host),
-                    })
-                    .or(warning);
-                status_changes.insert(site.host.into(), Some(StatusEntry::Host(new)));
+            let old = site.status().cloned().unwrap_or_default();
+            let certificate = served_certificates.remove(site.host);
+            let new = HostStatus {
+                inputs: site.inputs(),
+                error: section_error(site, errors),
+                certificate_error: certificate_error(site, &old, certificate.as_ref(), &orders),
+                certificate,
+            };
+            let is_loaded_or_refused = new.error.is_some() || self.is_current(state, site, &stored);
+            if !is_loaded_or_refused || new == old {
+                continue;
             }
+
+            // An update has only one event, so the last host with a new problem wins.
+            if let Some(message) = new_problem(site, &old, &new, errors) {
+                warning = Some(message);
+            }
+            status_changes.insert(site.host.into(), Some(StatusEntry::Host(new)));
         }
 
         if status_changes.is_empty() {
@@ -299,20 +284,30 @@ impl IngressController {
         Ok(self.cluster.propose_as_leader(Op::RecordStatus(update.into())).await.map(drop)?)
     }
 
-    fn open(&self, state: &State, id: &SecretId) -> Result<SecretEntries> {
+    /// Whether `routes` has the current version of a host's section.
+    fn is_current(&self, state: &State, site: &Site<'_>, routes: &Routes) -> bool {
+        self.render_host(state, site)
+            .is_ok_and(|section| routes.file.0.get(&site.section()) == Some(&section.text))
+    }
+
+    fn open_secret(&self, state: &State, id: &SecretId) -> Result<SecretEntries> {
         let secret = state.secret(id).with_context(|| format!("{id} not found"))?;
         Ok(self.cluster.vault().open(id, &secret.values)?)
     }
 
-    fn stored(&self, state: &State) -> Result<Routes> {
-        let mut pems = self.open(state, &routes_id())?;
+    fn stored_routes(&self, state: &State) -> Result<Routes> {
+        let mut pems = self.open_secret(state, &routes_id())?;
         let file = Caddyfile::parse(&String::from_utf8_lossy(
             &pems.remove(CADDYFILE_KEY).unwrap_or_default(),
         ));
         Ok(Routes { file, pems })
     }
 
-    async fn store(&self, state: &State, Routes { file, pems: mut entries }: Routes) -> Result<()> {
+    async fn store_routes(
+        &self,
+        state: &State,
+        Routes { file, pems: mut entries }: Routes,
+    ) -> Result<()> {
         entries.insert(CADDYFILE_KEY.into(), file.render().into());
         let values = self.cluster.vault().seal(state, &routes_id(), &entries)?;
         let (deferred, project) = Default::default();
@@ -322,20 +317,121 @@ impl IngressController {
     }
 }
 
-/// Returns why Caddy refuses a section, if it does.
-async fn validate(caddy: &Caddy, text: &str, pem: Option<&Pem>) -> Result<Option<String>> {
-    match pem {
-        Some((name, content)) => {
-            caddy
-                .validate(&text.replace(&format!("{ROUTES_DIR}/{name}"), VALIDATED_PEM), content)
-                .await
+/// Replaces one section of `routes`, if it has changed and Caddy accepts it. An error says why the
+/// section is refused: it can't be rendered, doesn't fit in with the others, or is invalid.
+async fn update_section(
+    routes: &mut Routes,
+    name: &str,
+    rendered: Result<Section>,
+    validator: &mut Validator,
+) -> Result<()> {
+    let section = rendered?;
+    let Some(updated) = routes.with_section(name, &section.text, section.pem.as_ref())? else {
+        return Ok(());
+    };
+
+    match validator.verdict(name, &section).await {
+        Some(Verdict::Accepted) => *routes = updated,
+        Some(Verdict::Refused(reason)) => bail!("{reason}"),
+        // The section waits for the next attempt.
+        None => {}
+    }
+    Ok(())
+}
+
+/// Obtains Caddy's verdicts during one attempt to configure it.
+struct Validator {
+    /// `None` if Caddy isn't running, or has failed to give a verdict during this attempt.
+    caddy: Option<Caddy>,
+    /// The refusals of the previous attempt. Those that don't recur are forgotten.
+    earlier_refusals: Refusals,
+    refusals: Refusals,
+}
+
+impl Validator {
+    /// Returns Caddy's verdict on a section, or `None` if Caddy can't be asked.
+    async fn verdict(&mut self, name: &str, section: &Section) -> Option<Verdict> {
+        let digest = digest_of(&section.text);
+        let verdict = match self.earlier_refusals.remove(&digest) {
+            Some(reason) => Verdict::Refused(reason),
+            None => self.ask_caddy(name, section).await?,
+        };
+
+        if let Verdict::Refused(reason) = &verdict {
+            self.refusals.insert(digest, reason.clone());
         }
-        None => caddy.validate(text, &[]).await,
+        Some(verdict)
+    }
+
+    async fn ask_caddy(&mut self, name: &str, section: &Section) -> Option<Verdict> {
+        let caddy = self.caddy.as_ref()?;
+        let verdict = match &section.pem {
+            Some((file, content)) => {
+                let text = section.text.replace(&format!("{ROUTES_DIR}/{file}"), VALIDATED_PEM);
+                caddy.validate(&text, content).await
+            }
+            None => caddy.validate(&section.text, &[]).await,
+        };
+
+        if let Err(error) = &verdict {
+            tracing::info!("failed to validate {name}: {error:#}");
+            self.caddy = None;
+        }
+        verdict.ok()
     }
 }
 
+/// Returns why a host's section was refused, or else that the global options were.
+fn section_error(site: &Site<'_>, errors: &Errors) -> Option<String> {
+    match errors.get(&site.section()) {
+        Some(error) => Some(error.clone()),
+        None if errors.contains_key(caddyfile::OPTIONS) => Some(INVALID_OPTIONS.into()),
+        None => None,
+    }
+}
+
+/// Returns why Caddy has failed to obtain a host's certificate. `served` is the one that it
+/// presents now, and `orders` has the error of each host's latest order in its log.
+fn certificate_error(
+    site: &Site<'_>,
+    old: &HostStatus,
+    served: Option<&Certificate>,
+    orders: &BTreeMap<String, Option<String>>,
+) -> Option<String> {
+    let caddy_orders_certificate = site.tls_secret().is_none() && site.tls() != TlsMode::None;
+    if !caddy_orders_certificate {
+        return None;
+    }
+
+    match orders.get(site.host) {
+        Some(error) => error.clone(),
+        // Caddy's log has only the latest lines, so the previous error stands as long as the
+        // certificate is the same.
+        None if served == old.certificate.as_ref() => old.certificate_error.clone(),
+        None => None,
+    }
+}
+
+/// Describes a host's problem for an event, if the host had none before.
+fn new_problem(
+    site: &Site<'_>,
+    old: &HostStatus,
+    new: &HostStatus,
+    errors: &Errors,
+) -> Option<String> {
+    if old.error.is_some() || old.certificate_error.is_some() {
+        return None;
+    }
+
+    let problem = new.error.as_ref().or(new.certificate_error.as_ref())?;
+    Some(match errors.get(caddyfile::OPTIONS) {
+        Some(cause) => format!("the ingress's options: {cause}"),
+        None => format!("{}: {problem}", site.host),
+    })
+}
+
 /// A digest of what the configuration and the status depend on. `None` if there is nothing to do.
-fn inputs_of(state: &State) -> Option<u64> {
+fn digest_of_inputs(state: &State) -> Option<u64> {
     dray_scheduler_core::ingress::workload(state).filter(|_| !state.identity().is_on_hold())?;
     let task =
         dray_scheduler_core::ingress::task(state).map(|task| (task.epoch, task.observed.restarts));

@@ -107,6 +107,7 @@ impl Leader {
         let mut applied = self.cluster.handle().subscribe_applied();
         let elected_at = Instant::now();
         let mut next_liveness_check = Instant::now();
+        // Besides settings, this carries the latest observations from one pass to the next.
         let mut planning = PlannerConfig { steps_max: PLAN_STEPS_MAX, ..self.planning.clone() };
         let mut balancer = self.cluster.with_metrics(|_, _, now_ms| Balancer::new(now_ms));
         let mut next_balancing = elected_at + BALANCE_INTERVAL;
@@ -115,51 +116,29 @@ impl Leader {
             // Mark the state as seen before planning, so that any later entry ends the wait below.
             applied.borrow_and_update();
             let started = Instant::now();
-            let mut steps = Vec::new();
-            let check_interval = if elected_at.elapsed() < POST_ELECTION_PERIOD {
-                POST_ELECTION_CHECK_INTERVAL
-            } else {
-                CHECK_INTERVAL
-            };
+            let check_interval = check_interval_since(elected_at);
 
+            let mut steps = Vec::new();
             if next_liveness_check <= started {
-                let liveness =
-                    self.cluster.handle().view(|state| self.sessions.check_liveness(state));
-                planning.silent = liveness.silent;
-                planning.transfers = self.transfers.subscribe().borrow().clone();
-                steps.extend(liveness.verdicts.into_iter().map(liveness_step));
+                steps.extend(self.observe_nodes(&mut planning));
                 next_liveness_check = started + check_interval;
             }
-
-            // Plan the reconciliation. `prepulls` holds back a cron job's run until its images are
-            // pulled, and `admissions_after` lets newly requested migrations start in the same log
-            // entry.
-            let state = self.cluster.handle().view(State::clone);
-            steps.extend(
-                self.plan(&state, &planning)
-                    .into_iter()
-                    .filter_map(|step| prepulls.admit(&state, step)),
-            );
-
-            steps.extend(admissions_after(&steps, &state, &planning));
-            drop(state);
+            self.add_reconciliation_steps(&mut steps, &planning, &mut prepulls);
             self.cluster.handle().instruments().planning.observe(started.elapsed().as_secs_f64());
 
-            // Balancing needs an up-to-date state, so a round runs only when no other steps are
-            // pending, or when it is overdue.
-            let balancing_due =
-                if steps.is_empty() { next_balancing } else { next_balancing + BALANCE_INTERVAL };
-            if balancing_due <= started {
+            // Balancing needs an up-to-date state, so pending steps put it off, but not forever.
+            let postponement = if steps.is_empty() { Duration::ZERO } else { BALANCE_INTERVAL };
+            if next_balancing + postponement <= started {
                 let round_started = Instant::now();
                 steps.extend(self.balance(&mut balancer, &mut planning));
-                let idle = round_started.elapsed() * BALANCE_IDLE_FACTOR;
-                next_balancing = started + idle.clamp(BALANCE_INTERVAL, 5 * BALANCE_INTERVAL);
+                next_balancing = started + balance_interval_after(round_started.elapsed());
             }
 
+            // The next pass waits for as long as this one took, to leave half of a CPU to others.
             let planning_time = started.elapsed();
             self.attach_log_tails(&mut steps).await;
-            if self.propose(steps).await {
-                // Planning leaves at least half of a CPU to others.
+            let has_changed_state = self.propose(steps).await;
+            if has_changed_state {
                 sleep(planning_time).await;
                 continue;
             }
@@ -176,6 +155,32 @@ impl Leader {
         let raft_status = *raft_status.borrow_and_update();
         let is_held = self.cluster.handle().view(|state| state.identity().is_on_hold());
         raft_status.is_leader && raft_status.term == term && !is_held
+    }
+
+    /// Tells the planner which nodes are silent, and how far the migrations are. Returns the
+    /// commands that record changes in the nodes' liveness.
+    fn observe_nodes(&self, planning: &mut PlannerConfig) -> Vec<PlanStep> {
+        let liveness = self.cluster.handle().view(|state| self.sessions.check_liveness(state));
+        planning.silent = liveness.silent;
+        planning.transfers = self.transfers.subscribe().borrow().clone();
+        liveness.verdicts.into_iter().map(liveness_step).collect()
+    }
+
+    /// Appends the commands that reconcile the current state.
+    fn add_reconciliation_steps(
+        &self,
+        steps: &mut Vec<PlanStep>,
+        planning: &PlannerConfig,
+        prepulls: &mut Prepulls,
+    ) {
+        let state = self.cluster.handle().view(State::clone);
+        // `prepulls` holds back a cron job's run until its images are pulled.
+        let planned = self.plan(&state, planning);
+        steps.extend(planned.into_iter().filter_map(|step| prepulls.admit(&state, step)));
+
+        // Newly requested migrations may start in the same log entry.
+        let admissions = admissions_after(steps.as_slice(), &state, planning);
+        steps.extend(admissions);
     }
 
     fn plan(&self, state: &State, planning: &PlannerConfig) -> Vec<PlanStep> {
@@ -219,14 +224,10 @@ impl Leader {
                 continue;
             };
 
-            let location = self.cluster.handle().view(|state| {
-                let task = state.task(&failure.task)?;
-                let node = state.node_of(task)?;
-                Some((node.name.clone(), node.info.peer_address, failed_container(task)))
-            });
-            let Some((node, address, container)) = location else { continue };
+            let found = self.cluster.handle().view(|state| locate_failure(state, &failure.task));
+            let Some(container) = found else { continue };
 
-            let reading = fetch_log_tail(&self.agents, &node, address, (&failure.task, container));
+            let reading = fetch_log_tail(&self.agents, &container);
             match timeout_at(deadline.into(), reading).await {
                 Ok(Ok(tail)) => failure.last_logs = tail,
                 Ok(Err(error)) => {
@@ -282,6 +283,39 @@ impl Leader {
     }
 }
 
+/// Returns how often a leader that was elected at `elected_at` checks deadlines and liveness.
+fn check_interval_since(elected_at: Instant) -> Duration {
+    if elected_at.elapsed() < POST_ELECTION_PERIOD {
+        POST_ELECTION_CHECK_INTERVAL
+    } else {
+        CHECK_INTERVAL
+    }
+}
+
+/// Returns the time until the next balancing round, given how long the last one took.
+fn balance_interval_after(round_time: Duration) -> Duration {
+    (round_time * BALANCE_IDLE_FACTOR).clamp(BALANCE_INTERVAL, 5 * BALANCE_INTERVAL)
+}
+
+/// The container that has caused a task's failure, and the node that has its log.
+struct FailedContainer {
+    task: TaskId,
+    name: String,
+    node: NodeName,
+    address: SocketAddr,
+}
+
+fn locate_failure(state: &State, id: &TaskId) -> Option<FailedContainer> {
+    let task = state.task(id)?;
+    let node = state.node_of(task)?;
+    Some(FailedContainer {
+        task: id.clone(),
+        name: failed_container(task),
+        node: node.name.clone(),
+        address: node.info.peer_address,
+    })
+}
+
 /// Returns the name of the container that caused a task's failure. An empty name means the main
 /// container.
 fn failed_container(task: &dray_model::Task) -> String {
@@ -296,19 +330,18 @@ fn failed_container(task: &dray_model::Task) -> String {
 /// one is empty.
 async fn fetch_log_tail(
     agents: &AgentChannels,
-    node: &NodeName,
-    address: SocketAddr,
-    (task, container): (&TaskId, String),
+    container: &FailedContainer,
 ) -> Result<String, Status> {
     for previous in [false, true] {
         let request = LogsRequest {
-            task: task.to_string(),
-            container: container.clone(),
+            task: container.task.to_string(),
+            container: container.name.clone(),
             tail_lines: Some(LOG_TAIL_LINES),
             previous,
             ..LogsRequest::default()
         };
-        let mut responses = agents.peer_client(node, address)?.logs(request).await?.into_inner();
+        let mut agent = agents.peer_client(&container.node, container.address)?;
+        let mut responses = agent.logs(request).await?.into_inner();
 
         let mut tail = String::new();
         while let Some(response) = responses.message().await? {
@@ -318,19 +351,17 @@ async fn fetch_log_tail(
         }
 
         if !tail.trim().is_empty() {
-            // Keep the last `LOG_TAIL_CHARS` characters.
-            let start = tail
-                .char_indices()
-                .rev()
-                .map(|(at, _)| at)
-                .take(LOG_TAIL_CHARS)
-                .last()
-                .unwrap_or_default();
-            return Ok(tail.split_off(start).trim_end().to_owned());
+            return Ok(last_chars(&tail, LOG_TAIL_CHARS).trim_end().to_owned());
         }
     }
 
     Ok(String::new())
+}
+
+/// Returns the last `count` characters of a text, or all if it has fewer.
+fn last_chars(text: &str, count: usize) -> &str {
+    let start = text.char_indices().rev().take(count).last().map_or(0, |(offset, _)| offset);
+    &text[start..]
 }
 
 fn liveness_step(op: Op) -> PlanStep {

@@ -39,45 +39,50 @@ impl MaintenanceController {
         self.cluster.while_leading(|| self.lead()).await;
     }
 
-    /// Advances the running maintenance, if there is one: observes the cluster, asks the node's
-    /// agent what the current step needs to know, and carries out the decision.
+    /// Advances the running maintenance at intervals, whenever there is one.
     async fn lead(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            // Confirm the leadership with a quorum first. A deposed leader must not reboot a
-            // machine for a step that has been canceled since.
-            if self.cluster.handle().view(|state| running_maintenance(state).is_none())
-                || self.cluster.local_read_index().await.is_err()
-            {
+            if self.cluster.handle().view(|state| running_maintenance(state).is_none()) {
+                continue;
+            }
+
+            // Confirm the leadership with a quorum, and only then read the state. A deposed leader
+            // must not reboot a machine for a step that has been canceled since.
+            if self.cluster.local_read_index().await.is_err() {
                 continue;
             }
 
             let state = self.cluster.handle().view(State::clone);
-            let Some(running) = running_maintenance(&state) else {
-                continue;
-            };
-
-            let mut observation =
-                self.api.observe_for_maintenance(running.step == MaintenanceStep::Waiting).await;
-            if let Some(question) = question(&state, running, &observation) {
-                observation.answer = self.ask(&state, running, question).await;
-                if let Some(AgentAnswer::Busy(text) | AgentAnswer::Failed(text)) =
-                    &mut observation.answer
-                {
-                    dray_model::event::shorten(text, MESSAGE_BYTES_MAX);
-                }
+            if let Some(running) = running_maintenance(&state) {
+                self.advance(&state, running).await;
             }
+        }
+    }
 
-            match decide(&state, running, &observation, self.cluster.now_ms()) {
-                // If the maintenance has changed meanwhile, the proposal is refused.
-                Some(MaintenanceAction::Propose(change)) => {
-                    drop(self.cluster.propose_as_leader(Op::Maintain(change)).await)
-                }
-                Some(MaintenanceAction::TransferLeadership(to)) => {
-                    self.cluster.handle().transfer_leader(to).await
-                }
-                None => {}
+    /// Observes the cluster, asks the node's agent what the current step needs to know, and carries
+    /// out the decision.
+    async fn advance(&self, state: &State, running: &Maintenance) {
+        let with_loads = running.step == MaintenanceStep::Waiting;
+        let mut observation = self.api.observe_for_maintenance(with_loads).await;
+        if let Some(question) = question(state, running, &observation) {
+            let mut answer = self.ask(state, running, question).await;
+            if let Some(AgentAnswer::Busy(text) | AgentAnswer::Failed(text)) = &mut answer {
+                dray_model::event::shorten(text, MESSAGE_BYTES_MAX);
             }
+            observation.answer = answer;
+        }
+
+        match decide(state, running, &observation, self.cluster.now_ms()) {
+            Some(MaintenanceAction::Propose(change)) => {
+                // This is refused if the maintenance has changed meanwhile. After any failure, the
+                // next call decides again.
+                let _ = self.cluster.propose_as_leader(Op::Maintain(change)).await;
+            }
+            Some(MaintenanceAction::TransferLeadership(to)) => {
+                self.cluster.handle().transfer_leader(to).await;
+            }
+            None => {}
         }
     }
 
@@ -103,7 +108,7 @@ impl MaintenanceController {
         running: &Maintenance,
         node: &Node,
     ) -> Option<AgentAnswer> {
-        if let Some(task) = self.unacquired(state, running).await {
+        if let Some(task) = self.task_awaiting_floating_ip(state, running).await {
             return Some(AgentAnswer::HookPending(task.clone()));
         }
 
@@ -155,7 +160,11 @@ impl MaintenanceController {
     }
 
     /// Returns a drained task whose floating IP its new node hasn't acquired yet.
-    async fn unacquired<'a>(&self, state: &'a State, running: &Maintenance) -> Option<&'a TaskId> {
+    async fn task_awaiting_floating_ip<'a>(
+        &self,
+        state: &'a State,
+        running: &Maintenance,
+    ) -> Option<&'a TaskId> {
         for id in &running.drained {
             if let Some(task) = state.task(id)
                 && task.floating_ip.is_some()

@@ -119,8 +119,8 @@ impl EndpointsService {
     /// Brings this scheduler's endpoint locations and service catalog at least as up to date as
     /// anything that any scheduler has sent to nodes. Without a Raft leader this fails, unless the
     /// node accepts stale data.
-    async fn sync(&self, accept_old: bool) -> Result<(), Status> {
-        match (self.cluster.handle().status().leader, accept_old) {
+    async fn catch_up_with_leader(&self, allow_stale: bool) -> Result<(), Status> {
+        match (self.cluster.handle().status().leader, allow_stale) {
             (Some(_), _) => self.cluster.read_barrier().await?,
             (None, true) => {}
             (None, false) => return Err(ReadError::NoLeader.into()),
@@ -130,6 +130,21 @@ impl EndpointsService {
             self.catalog_changed.send_replace(());
         }
 
+        Ok(())
+    }
+
+    /// Refuses a node that may know more than this scheduler. A stale catalog would remove DNS
+    /// names, service IPs and firewall rules from running tasks.
+    fn check_not_behind_node(&self, subscription: &EndpointSubscription) -> Result<(), Status> {
+        let raft = self.cluster.handle();
+        raft.view(|state| state.identity().check_contains(subscription.seen.as_ref()))
+            .map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
+
+        // On hold, the log may have lost entries. Even a node that passed the check above may then
+        // know newer locations of other nodes' tasks.
+        if raft.view(|state| state.identity().is_on_hold()) {
+            return Err(refusal_status(Refusal::ClusterOnHold));
+        }
         Ok(())
     }
 }
@@ -143,27 +158,11 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
     ) -> RpcResult<Self::WatchStream> {
         let node = auth::node(&request)?;
         let mut requests = request.into_inner();
-        let Ok(first) = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await else {
-            let message = "timed out waiting for the node to subscribe to endpoints";
-            return Err(Status::deadline_exceeded(message));
-        };
-        let first = first?.ok_or_else(|| ValidationError::field("follow", "is required"))?;
+        let first = first_subscription(&mut requests).await?;
+
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
-        self.sync(first.allow_stale).await?;
-
-        // Refuse a node that has seen more of the log than this scheduler. A stale catalog would
-        // remove DNS names, service IPs and firewall rules from running tasks.
-        let log_check = self
-            .cluster
-            .handle()
-            .view(|state| state.identity().check_contains(first.seen.as_ref()));
-        log_check.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
-
-        // On hold, the log may have lost entries. Even a node that passed the check above may then
-        // know newer locations of other nodes' tasks.
-        if self.cluster.handle().view(|state| state.identity().is_on_hold()) {
-            return Err(refusal_status(Refusal::ClusterOnHold));
-        }
+        self.catch_up_with_leader(first.allow_stale).await?;
+        self.check_not_behind_node(&first)?;
 
         // The stream ends once this scheduler has been without a leader for too long.
         let leaderless_timeout =
@@ -183,6 +182,16 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
 
         Ok(Response::new(ReceiverStream::new(responses)))
     }
+}
+
+async fn first_subscription(
+    requests: &mut Streaming<EndpointSubscription>,
+) -> Result<EndpointSubscription, Status> {
+    let Ok(first) = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await else {
+        let message = "timed out waiting for the node to subscribe to endpoints";
+        return Err(Status::deadline_exceeded(message));
+    };
+    first?.ok_or_else(|| ValidationError::field("follow", "is required").into())
 }
 
 /// The gRPC stream of endpoint locations to one node, which lasts until the node or the scheduler
@@ -208,7 +217,7 @@ struct CatalogCursor {
 
 impl CatalogCursor {
     fn next_part(&mut self, catalog: &Catalog) -> Option<CatalogChange> {
-        let mut change = self.rest.take().or_else(|| catalog.since(&mut self.read))?;
+        let mut change = self.rest.take().or_else(|| catalog.changes_since(&mut self.read))?;
         let part = change.take_part();
         self.rest = part.has_more.then_some(change);
         Some(part)
@@ -235,23 +244,23 @@ impl NodeStream {
     async fn run(
         mut self,
         requests: Streaming<EndpointSubscription>,
-        too_old: impl Future<Output = ()>,
+        until_stale: impl Future<Output = ()>,
     ) {
-        if let Err(status) = self.serve(requests, too_old).await {
+        if let Err(status) = self.serve(requests, until_stale).await {
             // Sending fails only if the node has disconnected.
             let _ = self.queue.send(Err(status)).await;
         }
     }
 
     /// Applies the node's subscription changes and sends it updates, until it disconnects or
-    /// `too_old` completes. A response is built only when the queue has space, so a slow node's
-    /// updates are coalesced.
+    /// this scheduler's state becomes stale. A response is built only when the queue has space, so
+    /// a slow node's updates are coalesced.
     async fn serve(
         &mut self,
         mut requests: Streaming<EndpointSubscription>,
-        too_old: impl Future<Output = ()>,
+        until_stale: impl Future<Output = ()>,
     ) -> Result<(), Status> {
-        tokio::pin!(too_old);
+        tokio::pin!(until_stale);
         let mut has_update = false;
         let queue = self.queue.clone();
         loop {
@@ -271,7 +280,7 @@ impl NodeStream {
                     permit.send(Ok(self.next_response()?));
                 }
                 () = queue.closed() => return Ok(()),
-                () = &mut too_old => return Err(ReadError::NoLeader.into()),
+                () = &mut until_stale => return Err(ReadError::NoLeader.into()),
             }
         }
     }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use attached::ActiveSession;
+use attached::{ActiveSession, Registration};
 use dray_model::limits::{STATE_MESSAGE_BYTES_MAX, stored_bytes};
 use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
@@ -150,9 +150,11 @@ impl SessionService {
         };
 
         self.cluster.handle().wait_applied(applied.index).await;
-        let not_leader = || self.cluster.not_leader();
-        let signals =
-            self.sessions.register(name, session, *protocol.end()).ok_or_else(not_leader)?;
+        let newest_protocol = *protocol.end();
+        let Some(signals) = self.sessions.register(name, session, newest_protocol) else {
+            return Err(self.cluster.not_leader());
+        };
+
         let welcome = self.cluster.handle().view(|state| self.welcome(state, name));
         let welcome = welcome.ok_or_else(|| Status::aborted("the node has just been deleted"))?;
         Ok(Attachment { session, cluster_version, welcome, signals })
@@ -254,25 +256,27 @@ impl session_service_server::SessionService for SessionService {
         let certificate = Certificate::of_request(&request)?;
         let mut messages = request.into_inner();
         let Hello { name, info, protocol, oldest_protocol, seen, volumes, assignment } =
-            *hello(&mut messages).await?;
+            *receive_hello(&mut messages).await?;
         if name != certified_name {
             return Err(auth::denied(format!(
                 "the certificate of {certified_name} is not valid for node {name}"
             )));
         }
 
-        let key = certificate.key.id();
+        let key_id = certificate.key.id();
         // An agent sends its assignment only to a cluster on hold, which adopts it when it resumes.
         // It is recorded first, because `admit` refuses every node during a hold.
-        if let Some(assignment) = assignment.filter(|_| self.cluster.handle().status().is_leader) {
-            self.record_claims(&name, &key, &info).await?;
+        if let Some(assignment) = assignment
+            && self.cluster.handle().status().is_leader
+        {
+            self.record_claims(&name, &key_id, &info).await?;
             let report = HeldNode { info: info.clone(), assignment, volumes: volumes.clone() };
             self.record_held_node(&name, report).await?;
         }
 
         self.admit(&name, seen).await?;
         self.check_not_cloned(&name, &info)?;
-        self.record_claims(&name, &key, &info).await?;
+        self.record_claims(&name, &key_id, &info).await?;
 
         let Attachment { session, cluster_version, welcome, signals } =
             self.register(&name, info, oldest_protocol..=protocol).await?;
@@ -282,12 +286,9 @@ impl session_service_server::SessionService for SessionService {
         let (queue, responses) = mpsc::channel(SESSION_QUEUE_LEN);
         // This can't fail: the queue is empty and its receiver is still in scope.
         let _ = queue.try_send(Ok(SchedulerMessage::Welcome(welcome).into()));
-        let mut attached = ActiveSession::new(
-            (name, session, cluster_version),
-            self.clone(),
-            queue,
-            Renewer::new(&certificate),
-        );
+        let registration = Registration { name, session, cluster_version };
+        let mut attached =
+            ActiveSession::new(registration, self.clone(), queue, Renewer::new(&certificate));
         tokio::spawn(async move { attached.run(&mut messages, signals).await });
 
         let responses =
@@ -296,7 +297,7 @@ impl session_service_server::SessionService for SessionService {
     }
 }
 
-async fn hello(messages: &mut Streaming<AgentMessage>) -> Result<Box<Hello>, Status> {
+async fn receive_hello(messages: &mut Streaming<AgentMessage>) -> Result<Box<Hello>, Status> {
     let first = timeout(HELLO_TIMEOUT, messages.message()).await;
     let first = first.map_err(|_| {
         Status::deadline_exceeded("timed out waiting for the agent to describe its node")

@@ -3,9 +3,10 @@
 use std::fmt::Debug;
 
 use dray_model::node_probe::NodeProbe;
+use dray_model::resources::ResourceAmounts;
 use dray_model::spec::WorkloadKind;
 use dray_model::usage::TaskUsage;
-use dray_model::{Task, TaskPhase, namespace};
+use dray_model::{Node, Task, TaskPhase, namespace};
 use dray_scheduler_core::place::can_migrate;
 use dray_scheduler_core::state::{FREEZE_BUCKETS_MS, MigrationResult, MigrationTrigger};
 use dray_scheduler_core::volume_replication::VolumeGroup;
@@ -19,6 +20,13 @@ const PHASES: [TaskPhase; 9] = {
     };
     [Pending, Preparing, Running, BackOff, Stopping, Exited, Failed, Stopped, Unknown]
 };
+
+/// What the metrics of one node are read from.
+struct NodeRow<'a> {
+    node: &'a Node,
+    reserved: ResourceAmounts,
+    usage: Option<TaskUsage>,
+}
 
 /// `usage` has an entry for each node, in order.
 pub(super) fn add(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>, now_ms: u64) {
@@ -34,47 +42,51 @@ pub(super) fn add(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsag
 /// order of `state.nodes()`.
 fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) {
     let cores = |millis: u64| millis as f64 / 1000.0;
-    let nodes =
-        state.nodes().values().zip(usage).map(|(node, used)| (node, state.used(&node.name), used));
+    let rows = state.nodes().values().zip(usage).map(|(node, usage)| NodeRow {
+        node,
+        reserved: state.used(&node.name),
+        usage,
+    });
+
     scrape
-        .rows(nodes, |(node, ..)| vec![("node", node.name.to_string())])
-        .add("dray_node_ready", "Whether the node is neither lost nor silent", |(node, ..)| {
-            node.is_responsive()
+        .rows(rows, |row| vec![("node", row.node.name.to_string())])
+        .add("dray_node_ready", "Whether the node is neither lost nor silent", |row| {
+            row.node.is_responsive()
         })
-        .add("dray_node_cordoned", "Whether the node gets no new tasks", |(node, ..)| node.cordoned)
-        .add("dray_node_drained", "Whether a drain has emptied the node", |(node, ..)| {
-            node.draining
-                && conditions::of_node(state, node)
-                    .iter()
-                    .any(|condition| condition.kind == conditions::DRAINED && condition.status)
+        .add("dray_node_cordoned", "Whether the node gets no new tasks", |row| row.node.cordoned)
+        .add("dray_node_drained", "Whether a drain has emptied the node", |row| {
+            is_drained(state, row.node)
         })
-        .add("dray_node_disk_pressure", "Whether the node's disk is nearly full", |(node, ..)| {
-            node.disk_pressure
+        .add("dray_node_disk_pressure", "Whether the node's disk is nearly full", |row| {
+            row.node.disk_pressure
         })
-        .add("dray_node_cpu_capacity_cores", "CPU that the node offers", |(node, ..)| {
-            cores(node.info.capacity.cpu_millis)
+        .add("dray_node_cpu_capacity_cores", "CPU that the node offers", |row| {
+            cores(row.node.info.capacity.cpu_millis)
         })
-        .add(
-            "dray_node_cpu_reserved_cores",
-            "CPU that the node's tasks request",
-            |(_, reserved, _)| cores(reserved.cpu_millis),
-        )
-        .add("dray_node_cpu_usage_cores", "CPU in use, as the balancer sees it", |(.., used)| {
-            used.map(|used| cores(used.cpu_millis))
+        .add("dray_node_cpu_reserved_cores", "CPU that the node's tasks request", |row| {
+            cores(row.reserved.cpu_millis)
         })
-        .add("dray_node_memory_capacity_bytes", "Memory that the node offers", |(node, ..)| {
-            node.info.capacity.memory_bytes
+        .add("dray_node_cpu_usage_cores", "CPU in use, as the balancer sees it", |row| {
+            row.usage.map(|usage| cores(usage.cpu_millis))
         })
-        .add(
-            "dray_node_memory_reserved_bytes",
-            "Memory that the node's tasks request",
-            |(_, reserved, _)| reserved.memory_bytes,
-        )
+        .add("dray_node_memory_capacity_bytes", "Memory that the node offers", |row| {
+            row.node.info.capacity.memory_bytes
+        })
+        .add("dray_node_memory_reserved_bytes", "Memory that the node's tasks request", |row| {
+            row.reserved.memory_bytes
+        })
         .add(
             "dray_node_memory_usage_bytes",
             "The working set of all that runs on the node",
-            |(.., used)| used.map(|used| used.working_set_bytes),
+            |row| row.usage.map(|usage| usage.working_set_bytes),
         );
+}
+
+fn is_drained(state: &State, node: &Node) -> bool {
+    node.draining
+        && conditions::of_node(state, node)
+            .iter()
+            .any(|condition| condition.kind == conditions::DRAINED && condition.status)
 }
 
 fn add_probes(scrape: &mut Scrape, state: &State) {
@@ -121,7 +133,7 @@ fn add_workloads(scrape: &mut Scrape, state: &State) {
 
 fn add_tasks(scrape: &mut Scrape, state: &State, now_ms: u64) {
     let phases: Vec<_> = state.tasks().values().map(|task| task.observed.phase).collect();
-    scrape.rows(PHASES, |phase| vec![("phase", spelled(phase))]).add(
+    scrape.rows(PHASES, |phase| vec![("phase", snake_case_name(phase))]).add(
         "dray_tasks",
         "Tasks in each phase",
         |phase| phases.iter().filter(|one| *one == phase).count(),
@@ -165,7 +177,7 @@ fn waiting_ms(state: &State, task: &Task, now_ms: u64) -> Option<u64> {
 fn add_migrations(scrape: &mut Scrape, state: &State) {
     let totals = state.migration_totals();
     let balancer = state.balancer();
-    let mode = scrape.rows([balancer.mode], |mode| vec![("mode", spelled(mode))]);
+    let mode = scrape.rows([balancer.mode], |mode| vec![("mode", snake_case_name(mode))]);
     mode.add("dray_balancer_info", "Always 1, labeled with the balancer's mode", |_| true);
 
     let outcomes = MigrationTrigger::ALL
@@ -173,7 +185,7 @@ fn add_migrations(scrape: &mut Scrape, state: &State) {
         .flat_map(|trigger| MigrationResult::ALL.map(|result| (trigger, result)));
     scrape
         .rows(outcomes, |(trigger, result)| {
-            vec![("trigger", spelled(trigger)), ("result", spelled(result))]
+            vec![("trigger", snake_case_name(trigger)), ("result", snake_case_name(result))]
         })
         .add("dray_migrations_total", "Finished migrations", |(trigger, result)| {
             totals.count(*trigger, *result)
@@ -221,8 +233,7 @@ fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
         );
 
     let labels = |backup: &backups::Backup| {
-        // The schedule is given as `KIND/NAME`.
-        let name = backup.schedule.split_once('/').unwrap_or_default().1;
+        let (_kind, name) = backup.schedule.split_once('/').unwrap_or_default();
         [task_labels(&backup.task), vec![("schedule", namespace::short(name))]].concat()
     };
 
@@ -240,6 +251,6 @@ fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
         );
 }
 
-fn spelled(variant: &impl Debug) -> String {
+fn snake_case_name(variant: &impl Debug) -> String {
     format!("{variant:?}").to_snake_case()
 }

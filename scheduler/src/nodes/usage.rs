@@ -45,14 +45,16 @@ pub(crate) async fn with_metrics<T>(
 
     let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch(leader, detail)).await;
     let fetched = fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-    let reports = fetched.inspect_err(
-        |error| tracing::warn!(%error, "failed to fetch resource usage metrics from the leader"),
-    );
+    let reports = fetched.unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to fetch resource usage metrics from the leader");
+        Vec::new()
+    });
 
+    // Rebuild the metrics as if the nodes had just reported to this scheduler.
     cluster.handle().view(|state| {
         let mut metrics = Metrics::default();
         let now_ms = cluster.handle().now_ms(state);
-        for NodeUsageReport { node, usage } in reports.unwrap_or_default() {
+        for NodeUsageReport { node, usage } in reports {
             if let Some(node) = state.node(&node) {
                 metrics.record(state, node, usage.into_parts(now_ms), now_ms);
             }
@@ -100,6 +102,7 @@ pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<No
 
             let usage = if request.totals_only {
                 let Some(total) = metrics.total(node, now_ms) else { continue };
+                // The report lists no tasks, so all of the node's usage counts as `other`.
                 UsageReport::without_histories(NodeUsage { other: total, ..NodeUsage::default() })
             } else {
                 let Some(histories) = metrics.of_node(state, node, now_ms) else { continue };

@@ -11,6 +11,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -101,7 +102,7 @@ struct Shared {
 
 impl Shared {
     /// Shows readers the state after the entries that `effects` has applied and persisted.
-    fn reveal(&self, state: &State, effects: &mut Effects) {
+    fn show_to_readers(&self, state: &State, effects: &mut Effects) {
         if effects.applied.is_empty() && !effects.restored {
             return;
         }
@@ -161,7 +162,7 @@ pub struct HostParts {
 pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostError>), HostError> {
     let applied = parts.replica.state().applied();
     let (inbox, inputs) = mpsc::channel(INBOX_LEN);
-    let (events, links) = mpsc::unbounded_channel();
+    let (link_events_tx, link_events) = mpsc::unbounded_channel();
     parts.peers.set_members(parts.replica.state().members());
 
     let shared = Arc::new(Shared {
@@ -175,12 +176,12 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
         instruments: Instruments::default(),
     });
 
-    let (drafts, drafted) = mpsc::channel(1);
+    let (written_snapshots_tx, written_snapshots) = mpsc::channel(1);
     let mut host = Host {
         shared: shared.clone(),
-        drafts,
+        written_snapshots: written_snapshots_tx,
         log: parts.log,
-        transport: Transport::new(parts.peers.clone(), events),
+        transport: Transport::new(parts.peers.clone(), link_events_tx),
         peers: parts.peers,
         proposals: HashMap::new(),
         reads: HashMap::new(),
@@ -192,9 +193,10 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
     let runtime = runtime.map_err(HostError::Start)?;
     let (failed, failure) = oneshot::channel();
     let run = move || {
-        if let Err(error) = runtime.block_on(host.run(inputs, links, drafted, parts.tick)) {
+        let running = host.run(inputs, link_events, written_snapshots, parts.tick);
+        if let Err(error) = runtime.block_on(running) {
             // Ignore a dropped receiver: nobody is left to report to.
-            let _ = failed.send(host.quarantine_for(error));
+            let _ = failed.send(host.quarantine_if_needed(error));
         }
     };
     std::thread::Builder::new().name("replica".into()).spawn(run).map_err(HostError::Start)?;
@@ -359,7 +361,7 @@ type SnapshotWriteResult = Result<(EncodedSnapshot, StagedSnapshot), HostError>;
 
 struct Host {
     shared: Arc<Shared>,
-    drafts: mpsc::Sender<SnapshotWriteResult>,
+    written_snapshots: mpsc::Sender<SnapshotWriteResult>,
     log: RaftLog,
     transport: Transport,
     peers: Peers,
@@ -374,13 +376,12 @@ struct Host {
 
 impl Host {
     /// Feeds inputs, link events and ticks to the replica, and performs its I/O after each, until
-    /// the last handle is dropped. `drafted` receives the snapshots that a background thread has
-    /// written.
+    /// the last handle is dropped. `written_snapshots` come from a background thread.
     async fn run(
         &mut self,
         mut inputs: mpsc::Receiver<Input>,
-        mut links: mpsc::UnboundedReceiver<LinkEvent>,
-        mut drafted: mpsc::Receiver<SnapshotWriteResult>,
+        mut link_events: mpsc::UnboundedReceiver<LinkEvent>,
+        mut written_snapshots: mpsc::Receiver<SnapshotWriteResult>,
         tick: Duration,
     ) -> Result<(), HostError> {
         let mut clock = tokio::time::interval(tick);
@@ -393,11 +394,12 @@ impl Host {
             // Cancel safe: each arm either only waits, or returns everything that it takes.
             tokio::select! {
                 taken = inputs.recv_many(&mut batch, INPUT_BATCH_MAX) => match taken {
+                    // The channel is closed.
                     0 => return Ok(()),
                     _ => self.handle_inputs(batch.drain(..)),
                 },
-                Some(written) = drafted.recv() => self.finish_snapshot(written)?,
-                Some(event) = links.recv() =>
+                Some(written) = written_snapshots.recv() => self.finish_snapshot(written)?,
+                Some(event) = link_events.recv() =>
                     report_link_event(&mut self.shared.replica.lock(), event),
                 _ = clock.tick() => self.shared.replica.lock().tick(),
                 // Yield between turns to process ticks and peer messages. Otherwise followers would
@@ -417,7 +419,7 @@ impl Host {
                 self.respond(effects);
             }
 
-            self.publish();
+            self.publish_status();
         }
     }
 
@@ -432,7 +434,9 @@ impl Host {
                 Input::Propose(command, reply) => {
                     let now_ms = shared.now_ms(replica.state());
                     match replica.propose(&Command { now_ms, ..*command }) {
-                        Ok(ticket) => drop(self.proposals.insert(ticket, reply)),
+                        Ok(ticket) => {
+                            self.proposals.insert(ticket, reply);
+                        }
                         // Here and below, the caller may have stopped waiting, which is harmless.
                         Err(refused) => drop(reply.send(Err(refused.into()))),
                     }
@@ -469,7 +473,7 @@ impl Host {
         }
     }
 
-    fn quarantine_for(&self, error: HostError) -> HostError {
+    fn quarantine_if_needed(&self, error: HostError) -> HostError {
         match error {
             HostError::RaftReplica(fatal) if fatal.needs_quarantine() => {
                 HostError::Quarantined(quarantine(self.log.directory(), fatal.to_string()))
@@ -487,7 +491,7 @@ impl Host {
         let Some(mut effects) = replica.ready()? else { return Ok(None) };
 
         // Early messages needn't wait for the disk. The others are sent only after the save.
-        self.send(std::mem::take(&mut effects.early), replica);
+        self.send_to_peers(std::mem::take(&mut effects.early), replica);
         if !effects.persist.is_empty() {
             let started = Instant::now();
             self.log.save(std::mem::take(&mut effects.persist))?;
@@ -500,8 +504,8 @@ impl Host {
             self.spawn_snapshot_write(draft)?;
         }
 
-        self.send(std::mem::take(&mut effects.messages), replica);
-        shared.reveal(replica.state(), &mut effects);
+        self.send_to_peers(std::mem::take(&mut effects.messages), replica);
+        shared.show_to_readers(replica.state(), &mut effects);
         Ok(Some(effects))
     }
 
@@ -509,17 +513,11 @@ impl Host {
     /// meanwhile.
     fn spawn_snapshot_write(&self, draft: SnapshotDraft) -> Result<(), HostError> {
         let directory = self.log.directory().to_owned();
-        let drafts = self.drafts.clone();
+        let written_snapshots = self.written_snapshots.clone();
         let write = move || {
-            let written = || {
-                let finished = draft.finish().map_err(FatalError::from)?;
-                let staged =
-                    StagedSnapshot::write(&directory, &finished.bytes).map_err(LogError::from)?;
-                Ok((finished, staged))
-            };
-
+            let written = write_snapshot(draft, &directory);
             // Drop the snapshot if the host has stopped.
-            let _ = drafts.blocking_send(written());
+            let _ = written_snapshots.blocking_send(written);
         };
 
         std::thread::Builder::new()
@@ -536,7 +534,7 @@ impl Host {
         Ok(self.shared.replica.lock().finish_snapshot(finished)?)
     }
 
-    fn send(&mut self, messages: Vec<Envelope>, replica: &mut RaftReplica) {
+    fn send_to_peers(&mut self, messages: Vec<Envelope>, replica: &mut RaftReplica) {
         for message in messages {
             if let Some(lost) = self.transport.send(message) {
                 report_link_event(replica, lost);
@@ -559,7 +557,7 @@ impl Host {
         }
     }
 
-    fn publish(&self) {
+    fn publish_status(&self) {
         let (status, applied) = {
             let replica = &self.shared.replica.lock();
             let leader = replica.leader();
@@ -573,6 +571,12 @@ impl Host {
             .status
             .send_if_modified(|published| std::mem::replace(published, status) != status);
     }
+}
+
+fn write_snapshot(draft: SnapshotDraft, directory: &Path) -> SnapshotWriteResult {
+    let finished = draft.finish().map_err(FatalError::from)?;
+    let staged = StagedSnapshot::write(directory, &finished.bytes).map_err(LogError::from)?;
+    Ok((finished, staged))
 }
 
 fn report_link_event(replica: &mut RaftReplica, event: LinkEvent) {

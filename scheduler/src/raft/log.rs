@@ -22,6 +22,8 @@ use super::snapshot_file::{self, StagedSnapshot};
 use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
 
 const QUARANTINE_FILE: &str = "quarantine";
+/// The number that names no snapshot file.
+const NO_SNAPSHOT: u64 = 0;
 
 /// The durable Raft log in an open, locked data directory.
 #[derive(Debug)]
@@ -124,32 +126,14 @@ impl RaftLog {
     pub fn open(directory: &Path) -> Result<(RaftLog, Recovered), LogError> {
         let lock = lock(directory)?;
         check_quarantine(directory)?;
-        let path = directory.join("raft.log");
-        let (wal, contents) =
-            if path.try_exists().map_err(|cause| io_error("stat", &path, cause))? {
-                let OpenedWal { wal, payloads, torn } = Wal::open(&path)?;
-                if torn {
-                    tracing::warn!(
-                        path = %path.display(),
-                        "truncated a torn write at the end of the Raft log"
-                    );
-                }
-                (wal, replay(&path, &payloads)?)
-            } else if let Some(snapshot) =
-                snapshot_file::list(directory)?.into_iter().find(|file| file.extension().is_none())
-            {
-                // A committed snapshot (a staged one ends in `.new`) without a log means that the
-                // log was lost. This must not pass for a first start.
-                return Err(LogError::Incomplete { path, snapshot });
-            } else {
-                (Wal::create(&path, &encode(0, None, Vec::new()))?, LogContents::default())
-            };
-        // Snapshot number zero means that there is no snapshot yet.
-        let snapshot =
-            (contents.snapshot > 0).then(|| snapshot_file::read(directory, contents.snapshot));
+        let (wal, contents) = open_or_create_wal(directory)?;
 
+        let snapshot = match contents.snapshot {
+            NO_SNAPSHOT => None,
+            number => Some(snapshot_file::read(directory, number)?),
+        };
         let recovered = Recovered {
-            snapshot: snapshot.transpose()?,
+            snapshot,
             entries: contents.entries.into_iter().map(|entry| entry.bytes).collect(),
             hard_state: contents.hard_state.clone(),
         };
@@ -193,7 +177,7 @@ impl RaftLog {
 
         match snapshot {
             Some(snapshot) => self.rewrite(&snapshot, entries),
-            None => Ok(self.wal.append(&encode(0, hard_state, entries))?),
+            None => Ok(self.wal.append(&encode(NO_SNAPSHOT, hard_state, entries))?),
         }
     }
 
@@ -214,7 +198,7 @@ impl RaftLog {
 
 impl LogContents {
     /// Appends Raft log entries, replacing existing entries with the same or a higher index.
-    fn extend(&mut self, entries: Vec<LogEntry>) {
+    fn append_or_overwrite(&mut self, entries: Vec<LogEntry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let kept = self.entries.partition_point(|entry| entry.index < first);
         self.entries.truncate(kept);
@@ -264,6 +248,31 @@ fn check_quarantine(directory: &Path) -> Result<(), LogError> {
     }
 }
 
+/// Opens and replays the directory's WAL, or creates an empty one on the first start.
+fn open_or_create_wal(directory: &Path) -> Result<(Wal, LogContents), LogError> {
+    let path = directory.join("raft.log");
+    if path.try_exists().map_err(|cause| io_error("stat", &path, cause))? {
+        let OpenedWal { wal, payloads, torn } = Wal::open(&path)?;
+        if torn {
+            tracing::warn!(
+                path = %path.display(),
+                "truncated a torn write at the end of the Raft log"
+            );
+        }
+        return Ok((wal, replay(&path, &payloads)?));
+    }
+
+    // A committed snapshot (a staged one ends in `.new`) without a log means that the log was lost.
+    // This must not pass for a first start.
+    let mut snapshots = snapshot_file::list(directory)?.into_iter();
+    if let Some(snapshot) = snapshots.find(|file| file.extension().is_none()) {
+        return Err(LogError::Incomplete { path, snapshot });
+    }
+
+    let wal = Wal::create(&path, &encode(NO_SNAPSHOT, None, Vec::new()))?;
+    Ok((wal, LogContents::default()))
+}
+
 /// Combines the WAL's records into the log's contents. The first record names the snapshot, and the
 /// last hard state wins. Fails if a record is malformed or leaves a gap in the entries.
 fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
@@ -282,9 +291,11 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
 
         let added = record.entries.len();
         let entries = record.entries.into_iter();
-        contents.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
+        contents.append_or_overwrite(
+            entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect(),
+        );
 
-        if let Some((before, after)) = gap(&contents.entries, added) {
+        if let Some((before, after)) = find_gap(&contents.entries, added) {
             return Err(invalid_record(
                 number,
                 format!("the log has a gap: entry {after} follows entry {before}"),
@@ -300,7 +311,7 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
 }
 
 /// Finds a gap before one of the last `added` entries.
-fn gap(entries: &[LogEntry], added: usize) -> Option<(u64, u64)> {
+fn find_gap(entries: &[LogEntry], added: usize) -> Option<(u64, u64)> {
     let tail = &entries[entries.len().saturating_sub(added + 1)..];
     tail.array_windows()
         .map(|[a, b]| (a.index, b.index))

@@ -17,6 +17,7 @@ use dray_scheduler_core::consensus::AppliedProposal;
 use futures::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
 
 use super::error::ProposeError;
 use super::host::RaftHandle;
@@ -148,16 +149,9 @@ async fn send_batches(raft: RaftHandle, peers: Peers, mut submissions: mpsc::Rec
         let mut batch = Batch::collect(first, &mut submissions);
         let request = SubmitRequest { commands: std::mem::take(&mut batch.commands) };
 
-        // Without another leader, this scheduler's replica accepts or refuses the batch.
         let leader = status.borrow().leader;
-        let channel = leader.filter(|id| *id != own_id).and_then(|id| peers.channel(id));
-        let call = async {
-            let Some(channel) = channel else { return Some(execute(&raft, request).await) };
-            // A transaction's reply has the warnings of each workload.
-            let mut client =
-                RaftServiceClient::new(channel).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
-            Some(client.submit(request).await.ok()?.into_inner())
-        };
+        let other_leader = leader.filter(|id| *id != own_id).and_then(|id| peers.channel(id));
+        let call = send_request(&raft, other_leader, request);
 
         // Cancel safe: the callers retry. A call to a dead leader must not hold up those to its
         // successor.
@@ -177,6 +171,21 @@ async fn send_batches(raft: RaftHandle, peers: Peers, mut submissions: mpsc::Rec
             sleep(COMMIT_DELAY).await;
         }
     }
+}
+
+/// Has the leader run a batch. Without `other_leader`, this scheduler's replica accepts or refuses
+/// it. Returns `None` if the call fails.
+async fn send_request(
+    raft: &RaftHandle,
+    other_leader: Option<Channel>,
+    request: SubmitRequest,
+) -> Option<SubmitResponse> {
+    let Some(channel) = other_leader else { return Some(execute(raft, request).await) };
+
+    // A transaction's reply has the warnings of each workload, and may be large.
+    let mut client =
+        RaftServiceClient::new(channel).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
+    Some(client.submit(request).await.ok()?.into_inner())
 }
 
 impl Batch {

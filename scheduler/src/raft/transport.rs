@@ -96,16 +96,21 @@ impl Link {
 
     /// Sends Raft messages to the peer until the gRPC stream breaks or this scheduler shuts down.
     async fn stream(&mut self, first: Envelope) {
-        let Some(channel) = self.peers.channel(self.id) else { return self.drop_frame(&first) };
+        let Some(channel) = self.peers.channel(self.id) else {
+            self.drop_frame(&first);
+            return;
+        };
+
         let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
         let mut client =
             RaftServiceClient::new(channel).max_encoding_message_size(STATE_MESSAGE_BYTES_MAX);
         let mut call =
             tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
-        let mut next = Some(first);
 
+        let mut next = Some(first);
         while let Some(frame) = next.take() {
-            if !self.forward(frame, &sender).await {
+            let is_sent = self.forward(frame, &sender).await;
+            if !is_sent {
                 break;
             }
 

@@ -133,10 +133,15 @@ impl Wal {
         }
 
         let scan = scan(&bytes);
-        if let Scan { broken: Some(offset), sequence, .. } = scan
-            && has_later_frame(&bytes[offset..], sequence)
+        // A broken frame is a torn write only if it is the last one.
+        if let Some(offset) = scan.broken
+            && has_later_frame(&bytes[offset..], scan.sequence)
         {
-            return Err(WalError::Corrupt { path: path.into(), offset: offset as u64, sequence });
+            return Err(WalError::Corrupt {
+                path: path.into(),
+                offset: offset as u64,
+                sequence: scan.sequence,
+            });
         }
 
         let open = OpenOptions::new().read(true).write(true).open(path);

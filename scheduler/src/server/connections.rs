@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{HeaderValue, Version, header};
+use axum::http::{HeaderMap, HeaderValue, Version, header};
 use dray_pki::tls::{Peer, PeerCertificate};
 use futures::TryFutureExt;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -139,10 +139,19 @@ impl Connections {
         // The stream is boxed, because the future holds space for it several times, and a TLS
         // stream takes over a kilobyte.
         let serving = run(Box::new(stream), router, origin.clone(), self.stop.child_token());
-        if !origin.is_anonymous() {
-            return drop(self.tasks.spawn(serving));
+        if origin.is_anonymous() {
+            self.spawn_anonymous(serving, origin);
+        } else {
+            self.tasks.spawn(serving);
         }
+    }
 
+    /// Spawns the future that serves an anonymous connection, and limits how long it runs.
+    fn spawn_anonymous(
+        &mut self,
+        serving: impl Future<Output = ()> + Send + 'static,
+        origin: Arc<Origin>,
+    ) {
         // Make space for this connection by closing the oldest ones that are still anonymous.
         self.anonymous.retain(|(origin, task)| origin.is_anonymous() && !task.is_finished());
         let evicted = self.anonymous.len().saturating_sub(ANONYMOUS_MAX - 1);
@@ -153,10 +162,9 @@ impl Connections {
         let watched = origin.clone();
         let task = self.tasks.spawn(async move {
             let mut serving = pin!(watched.abort.run_until_cancelled(serving));
+            let has_timed_out = timeout(ANONYMOUS_LIFETIME, serving.as_mut()).await.is_err();
             // After the timeout, only a client that has authenticated meanwhile is served further.
-            if timeout(ANONYMOUS_LIFETIME, serving.as_mut()).await.is_err()
-                && !watched.is_anonymous()
-            {
+            if has_timed_out && !watched.is_anonymous() {
                 serving.await;
             }
         });
@@ -177,20 +185,7 @@ async fn run(
     origin: Arc<Origin>,
     stop: CancellationToken,
 ) {
-    let mut http = Builder::new(TokioExecutor::new());
-    http.http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADERS_TIMEOUT)
-        .max_buf_size(HEADERS_BYTES_MAX);
-
-    http.http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_MAX)
-        .keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE)
-        .initial_stream_window_size(8 << 20)
-        .initial_connection_window_size(16 << 20);
-
+    let http = http_server();
     let opened = Instant::now();
     let close_gracefully = stop.clone();
     let service =
@@ -205,17 +200,12 @@ async fn run(
             let version = request.version();
 
             router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
-                // Close an anonymous connection gracefully once it is halfway to its limit of
-                // responses or of time, so that it isn't cut off in the middle of a request.
-                if origin.is_anonymous()
-                    && (origin.count_anonymous_response()
-                        || opened.elapsed() > ANONYMOUS_LIFETIME / 2)
-                {
-                    if version == Version::HTTP_2 {
-                        close_gracefully.cancel();
-                    } else {
-                        let close = HeaderValue::from_static("close");
-                        response.headers_mut().insert(header::CONNECTION, close);
+                if origin.is_anonymous() {
+                    // Once the connection is halfway to its limit of responses or of time, it is
+                    // closed gracefully, so that it isn't cut off in the middle of a request.
+                    let has_many_responses = origin.count_anonymous_response();
+                    if has_many_responses || opened.elapsed() > ANONYMOUS_LIFETIME / 2 {
+                        ask_to_reconnect(version, response.headers_mut(), &close_gracefully);
                     }
                 }
 
@@ -233,6 +223,35 @@ async fn run(
     };
     if let Err(error) = ended {
         tracing::debug!("a connection failed: {error}");
+    }
+}
+
+/// Returns the settings for serving HTTP/1.1 and HTTP/2.
+fn http_server() -> Builder<TokioExecutor> {
+    let mut http = Builder::new(TokioExecutor::new());
+    http.http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADERS_TIMEOUT)
+        .max_buf_size(HEADERS_BYTES_MAX);
+
+    http.http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(KEEPALIVE)
+        .initial_stream_window_size(8 << 20)
+        .initial_connection_window_size(16 << 20);
+
+    http
+}
+
+/// Ends a connection after its current requests. HTTP/1.1 says so in a response's `headers`. HTTP/2
+/// has no such header, so canceling `stop` makes [`run`] shut the connection down gracefully.
+fn ask_to_reconnect(version: Version, headers: &mut HeaderMap, stop: &CancellationToken) {
+    if version == Version::HTTP_2 {
+        stop.cancel();
+    } else {
+        headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
 }
 

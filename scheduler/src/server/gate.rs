@@ -58,6 +58,18 @@ const LARGE_REQUEST_BYTES: usize = 64 << 10;
 /// Room for gRPC's framing.
 const BODY_BYTES_MAX: usize = REQUEST_BYTES_MAX + 16;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The paths of the gRPC calls that need no credential.
+const OPEN_CALL_PATHS: [&str; 2] =
+    ["/grpc.health.v1.Health/Check", "/dray.internal.v1.JoinService/Join"];
+
+/// The API call that a request makes.
+#[derive(Clone, Copy)]
+struct Call {
+    /// Empty for a request that is no call, such as one for the OpenAPI file.
+    name: &'static str,
+    /// The right that the call requires.
+    right: Right,
+}
 
 #[derive(Clone)]
 pub(super) struct Gate {
@@ -77,50 +89,41 @@ pub(super) async fn admit(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let path = if dray_rest::is_grpc(&request) { request.uri().path() } else { "" };
-    // Anybody may make these two calls, so only their number per connection is limited.
-    if ["/grpc.health.v1.Health/Check", "/dray.internal.v1.JoinService/Join"].contains(&path) {
-        let Some(_slot) = origin.open_call_slot() else {
-            return Status::resource_exhausted("too many calls on one connection").into_http();
-        };
-        return next.run(request).await;
+    if dray_rest::is_grpc(&request) {
+        let path = request.uri().path();
+        // Anybody may make these calls, so only their number per connection is limited.
+        if OPEN_CALL_PATHS.contains(&path) {
+            let Some(_slot) = origin.open_call_slot() else {
+                return Status::resource_exhausted("too many calls on one connection").into_http();
+            };
+            return next.run(request).await;
+        }
+
+        if path.starts_with("/dray.internal.") {
+            return next.run(request).await;
+        }
     }
 
-    if path.starts_with("/dray.internal.") {
-        return next.run(request).await;
-    }
-
-    let (started, (call, right)) = match requirement(&request) {
-        Ok(found) => (Instant::now(), found),
+    let call = match identify_call(&request) {
+        Ok(call) => call,
         Err(status) => return dray_rest::refuse(&request, status),
     };
 
-    let claim = credential(request.headers(), &origin).map(|credential| Claim {
-        credential,
-        address: origin.address(),
-        call,
-        right,
-        is_without_admin: request.headers().contains_key(access::WITHOUT_ADMIN_HEADER),
-    });
-
-    let admitted = match gate.admit(claim, &origin).await {
-        Ok(caller) => gate.charge(caller, call, &mut request).await,
-        Err(status) => Err(status),
-    };
-    match admitted {
-        Ok(caller) => {
-            let caller = Arc::new(caller);
-            request.extensions_mut().insert(caller.clone());
-
-            // At the default level, formatting these fields would slow every call down.
-            let span = tracing::debug_span!("request", call, user = %caller.identity().name);
-            keep_open_until_sent(next.run(request).instrument(span).await, caller)
-        }
+    let started = Instant::now();
+    let caller = match gate.admit_user(&mut request, call, &origin).await {
+        Ok(caller) => Arc::new(caller),
         Err(status) => {
-            gate.cluster.handle().instruments().record_call(call, status.code(), started.elapsed());
-            dray_rest::refuse(&request, status)
+            let instruments = gate.cluster.handle().instruments();
+            instruments.record_call(call.name, status.code(), started.elapsed());
+            return dray_rest::refuse(&request, status);
         }
-    }
+    };
+    request.extensions_mut().insert(caller.clone());
+
+    // At the default level, formatting these fields would slow every call down.
+    let span = tracing::debug_span!("request", call = call.name, user = %caller.identity().name);
+    let response = next.run(request).instrument(span).await;
+    keep_open_until_sent(response, caller)
 }
 
 impl Gate {
@@ -134,10 +137,28 @@ impl Gate {
         }
     }
 
+    /// Finds out who makes a call, checks that the user may, and waits for the user's turn.
+    async fn admit_user(
+        &self,
+        request: &mut Request,
+        call: Call,
+        origin: &Origin,
+    ) -> Result<Caller, Status> {
+        let claim = Claim {
+            credential: credential(request.headers(), origin)?,
+            address: origin.address(),
+            call: call.name,
+            right: call.right,
+            is_without_admin: request.headers().contains_key(access::WITHOUT_ADMIN_HEADER),
+        };
+
+        let caller = self.check_access(claim, origin).await?;
+        self.charge(caller, call.name, request).await
+    }
+
     /// Authenticates a claim, and checks that its user may make the call. Refusals are audited. A
     /// valid credential lifts the limits of an anonymous connection, even if the call is refused.
-    async fn admit(&self, claim: Result<Claim, Status>, origin: &Origin) -> Result<Caller, Status> {
-        let claim = claim?;
+    async fn check_access(&self, claim: Claim, origin: &Origin) -> Result<Caller, Status> {
         // A removed scheduler is about to exit, and its state is stale.
         if self.cluster.peers().is_removed(self.cluster.id()) {
             return Err(ReadError::Removed.into());
@@ -163,8 +184,8 @@ impl Gate {
         Ok(caller)
     }
 
-    /// Counts a call against its user's share. A tenant's request is read first, because its size
-    /// is charged.
+    /// Counts a call against its user's share of this scheduler, and waits for the user's turn,
+    /// which only a tenant needs. A tenant's request is read first, because its size is charged.
     async fn charge(
         &self,
         caller: Caller,
@@ -268,27 +289,27 @@ async fn read_body(body: Body, share: &mut Share) -> Result<Vec<u8>, Status> {
     Ok(bytes)
 }
 
-/// Returns the name of a request's call, and the right that it requires.
-fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
-    let path = request.uri().path();
-    if path.starts_with(metrics::PATH) {
-        return Ok(("Metrics", access::METRICS));
+fn identify_call(request: &Request) -> Result<Call, Status> {
+    if request.uri().path().starts_with(metrics::PATH) {
+        return Ok(Call { name: "Metrics", right: access::METRICS });
     }
 
-    let name = if dray_rest::is_grpc(request) {
-        path.strip_prefix("/dray.v1.").map(|rest| rest.split_once('/').unwrap_or_default().1)
-    } else {
-        dray_api::route::find(request.method().as_str(), path)
-            .ok()
-            .map(|(route, _)| route.call.name())
-    };
+    // A request that is no call is open to every user.
+    let Some(name) = call_name(request) else { return Ok(Call { name: "", right: Right::User }) };
+    let (name, right) =
+        access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call"))?;
+    Ok(Call { name, right })
+}
 
-    match name {
-        Some(name) => {
-            access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call"))
-        }
-        // A request that is no call, such as one for the OpenAPI file, is open to every user.
-        None => Ok(("", Right::User)),
+/// Returns the name of the public API's call that a gRPC or REST request is for.
+fn call_name(request: &Request) -> Option<&str> {
+    let path = request.uri().path();
+    if dray_rest::is_grpc(request) {
+        let (_service, name) = path.strip_prefix("/dray.v1.")?.split_once('/').unwrap_or_default();
+        Some(name)
+    } else {
+        let (route, _) = dray_api::route::find(request.method().as_str(), path).ok()?;
+        Some(route.call.name())
     }
 }
 
@@ -319,16 +340,18 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
 
     let started = Instant::now();
     let deadline = grpc_timeout(request.headers()).and_then(|limit| started.checked_add(limit));
-    // The request needs its own check, because the response isn't polled while the client doesn't
-    // read it.
+    // Both bodies end with an error at an interruption. The request needs its own check, because
+    // the response isn't polled while the client doesn't read it.
     let request = request.map(|body| Supervised::wrap(body, &caller, deadline, Direction::Request));
     // Cancel safe: handlers are cancelled whenever a client disconnects.
     let response = tokio::select! {
         response = next.run(request) => response,
         status = interruption(caller.clone(), deadline) => status.into_http(),
     };
+
     let failed = failure(response.headers());
-    caller.record(failed.as_ref().map_or(Code::Ok, Status::code), started.elapsed());
+    let code = failed.as_ref().map_or(Code::Ok, Status::code);
+    caller.record(code, started.elapsed());
 
     if let Some(status) = failed {
         caller.audit_failure(&status).await;

@@ -10,7 +10,7 @@ use dray_model::namespace::explicit;
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
 
-use super::show;
+use super::print_machine_readable;
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::object::{ObjectKind, checkpoint_stats, only_task};
 use crate::output::migration::reason;
@@ -66,32 +66,31 @@ pub(super) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let started = start(args, client).await?;
-    if args.dry_run || !args.wait.is_enabled() {
-        let outcome = if args.dry_run { "can be created" } else { "started" };
-        if args.output.is_human_readable() {
-            let name = started.name();
-            let task = task(&started);
-            let node = &started.node;
-            // The name in a dry-run response isn't the one that a real checkpoint would get.
-            let subject =
-                if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
-            out.line(format_args!("{subject} {outcome}: {task} on {node}"))?;
-        } else {
-            show(started, args.output, out)?;
-        }
-
-        return Ok(ExitCode::SUCCESS);
+    if args.wait.is_enabled() && !args.dry_run {
+        return follow(args, &started, client, out).await;
     }
 
-    follow(args, &started, client, out).await
+    if args.output.is_human_readable() {
+        let outcome = if args.dry_run {
+            // The name in a dry-run response isn't the one that a real checkpoint would get.
+            "a checkpoint can be created".to_owned()
+        } else {
+            format!("checkpoint/{} started", started.name())
+        };
+        out.line(format_args!("{outcome}: {} on {}", task_name(&started), started.node))?;
+    } else {
+        print_machine_readable(started, args.output, out)?;
+    }
+
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
     let task = only_task(client, &args.task).await?;
     let request = CreateCheckpointRequest {
-        name: super::name_beside(&task, ObjectKind::Checkpoint, &args.name)?,
+        name: super::name_in_namespace_of(&task, ObjectKind::Checkpoint, &args.name)?,
         leave_running: args.leave_running,
-        base: super::name_beside(&task, ObjectKind::Checkpoint, &args.base)?,
+        base: super::name_in_namespace_of(&task, ObjectKind::Checkpoint, &args.base)?,
         task,
         request_id: request_id(),
         validate_only: args.dry_run,
@@ -127,9 +126,9 @@ async fn follow(
 
     let failed = finished.phase() == CheckpointPhase::Failed;
     if args.output.is_human_readable() {
-        summary(out, &finished)?
+        print_summary(out, &finished)?
     } else {
-        show(finished, args.output, out)?
+        print_machine_readable(finished, args.output, out)?
     }
 
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -159,17 +158,17 @@ fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
         CheckpointPhase::Taking | CheckpointPhase::Unspecified => {
             let name = checkpoint.name();
             let node = &checkpoint.node;
-            Some(format!("{node} is creating checkpoint/{name} of {}", task(checkpoint)))
+            Some(format!("{node} is creating checkpoint/{name} of {}", task_name(checkpoint)))
         }
         CheckpointPhase::Ready | CheckpointPhase::Failed => None,
     }
 }
 
 /// Prints the outcome of a finished checkpoint, and what the user can do next.
-fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
+fn print_summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     let Checkpoint { node, failure, .. } = checkpoint;
     let name = checkpoint.name();
-    let task = task(checkpoint);
+    let task = task_name(checkpoint);
     if checkpoint.phase() == CheckpointPhase::Failed {
         out.warning(format_args!("checkpoint/{name} of {task} failed: {}", reason(failure)));
         // The lines after the first are the end of the CRIU log, which the warning leaves out.
@@ -196,6 +195,6 @@ fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn task(checkpoint: &Checkpoint) -> &str {
+fn task_name(checkpoint: &Checkpoint) -> &str {
     checkpoint.subject.as_ref().map(|subject| subject.task.as_str()).unwrap_or_default()
 }

@@ -14,8 +14,9 @@ use dray_proto::v1::{ExportCheckpointRequest, ImportCheckpointRequest, ImportChe
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
-use super::show;
+use super::print_machine_readable;
 use crate::cmd::EXIT_INTERRUPTED;
+use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::error::UsageError;
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
@@ -46,11 +47,12 @@ pub(super) async fn export(
             .await
     };
 
-    // No timeout: the node may have to assemble the file first.
-    let chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
+    // The node may have to assemble the file first.
+    let chunks = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, open).await?;
     let saved = download::save(chunks, &path, out)
         .await
         .with_context(|| format!("failed to export checkpoint/{name}"))?;
+    // `None` means that the user has pressed Ctrl-C.
     let Some(size) = saved else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
     out.line(format_args!("checkpoint/{name} exported: {}, {}", path.display(), bytes(size)))?;
 
@@ -77,9 +79,9 @@ pub(super) async fn import(
         let requests = messages.map(|message| ImportCheckpointRequest { message: Some(message) });
         CheckpointServiceClient::new(channel).import_checkpoint(requests).await
     };
-    let checkpoint = upload::send(client, (path, upload::checked_size(path)?), import, out).await?;
+    let checkpoint = upload::send(client, path, upload::checked_size(path)?, import, out).await?;
     if !format.is_human_readable() {
-        return show(checkpoint, format, out);
+        return print_machine_readable(checkpoint, format, out);
     }
 
     let size = bytes(checkpoint.file.as_ref().map_or(0, |file| file.size_bytes));

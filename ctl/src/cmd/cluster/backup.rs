@@ -13,9 +13,10 @@ use dray_proto::v1::{BackupClusterRequest, RestoreClusterRequest, RestoreCluster
 use futures::stream::BoxStream;
 use tokio_stream::StreamExt as _;
 
-use super::recovery::{list, show_next_step};
+use super::recovery::{join_or_none, show_how_to_resume};
 use crate::cluster_status;
 use crate::cmd::EXIT_INTERRUPTED;
+use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::output::describe::fields;
 use crate::output::text::{bytes, count, dry_suffix, rfc3339};
 use crate::output::{Format, Printer};
@@ -47,15 +48,12 @@ pub(super) async fn create(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let (most_up_to_date, status) = cluster_status::best_status(client).await?;
+    let (best_scheduler, status) = cluster_status::best_scheduler_and_status(client).await?;
+    let client = best_scheduler.as_ref().unwrap_or(client);
     let open = async |channel| {
         ClusterServiceClient::new(channel).backup_cluster(BackupClusterRequest {}).await
     };
-    let chunks = most_up_to_date
-        .as_ref()
-        .unwrap_or(client)
-        .call_with(RetryPolicy::FailFast, None, open)
-        .await?;
+    let chunks = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, open).await?;
 
     // `None` means that the user has pressed Ctrl-C.
     let Some(size) = download::save(chunks, path, out).await? else {
@@ -87,7 +85,7 @@ pub(super) fn verify(
     let read = |path: &Path| {
         std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))
     };
-    let (summary, _) = ClusterKey::load(key_file)?
+    let (summary, _contents) = ClusterKey::load(key_file)?
         .open_backup(&mut read(path)?)
         .with_context(|| path.display().to_string())?;
 
@@ -126,7 +124,7 @@ pub(super) async fn restore(
     let size = upload::checked_size(path)?;
 
     // This client talks to only one scheduler, so that a retry can't create a second cluster.
-    let scheduler = cluster_status::founder(client).await?;
+    let scheduler = cluster_status::scheduler_for_new_cluster(client).await?;
     let send = async |channel, chunks: BoxStream<'static, _>| {
         let start = tokio_stream::once(Message::Start(RestoreClusterStart { validate_only }));
         let requests = start
@@ -134,15 +132,18 @@ pub(super) async fn restore(
             .map(|message| RestoreClusterRequest { message: Some(message) });
         ClusterServiceClient::new(channel).restore_cluster(requests).await
     };
-    let restored = upload::send(&scheduler, (path, size), send, out).await?;
+    let restored = upload::send(&scheduler, path, size, send, out).await?;
 
     out.line(format_args!(
         "cluster {} restored as of {}{}; removed schedulers: {}",
         restored.cluster_id,
         rfc3339(restored.taken_at.ms()),
         dry_suffix(validate_only),
-        list(&restored.removed_schedulers)
+        join_or_none(&restored.removed_schedulers)
     ))?;
 
-    if validate_only { Ok(ExitCode::SUCCESS) } else { show_next_step(&scheduler, out).await }
+    if validate_only {
+        return Ok(ExitCode::SUCCESS);
+    }
+    show_how_to_resume(&scheduler, out).await
 }

@@ -1,7 +1,7 @@
 //! `cluster init`: creates a cluster on this machine, or runs itself on another one over ssh and
 //! saves a context.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use super::key;
 use crate::cluster_status;
 use crate::connection::Connection;
 use crate::context::{ClientConfig, ClusterContext};
-use crate::joining::{LabelFlags, wait_until_ready, with_token};
+use crate::joining::{LabelFlags, wait_until_ready, with_temporary_token};
 use crate::machine::settings::Settings;
 use crate::machine::setup::Setup;
 use crate::machine::{InstallFlags, Machine, SshFlags};
@@ -28,7 +28,7 @@ use crate::output::progress::step;
 use crate::token::context_of;
 use crate::wait::resumable;
 
-const FIRST_SCHEDULER: &str = "id = 1\ncluster_cidr = '10.88.0.0/16'";
+const FIRST_SCHEDULER_CONFIG: &str = "id = 1\ncluster_cidr = '10.88.0.0/16'";
 const ADMIN_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 const DEFAULT_CONTEXT: &str = "dray";
 /// Timeout for finding out whether this machine reaches the new scheduler at an address.
@@ -82,13 +82,13 @@ pub(super) async fn run(args: &Args, context: Option<&str>, out: &mut Printer) -
 async fn create(args: &Args, context: Option<&str>, out: &mut Printer) -> Result<()> {
     let machine = Machine::open(args.machine.as_deref(), &args.ssh).await?;
     if machine.scheduler.is_none() && args.for_restore.is_none() {
-        machine.check_cluster(None)?;
+        machine.check_in_no_cluster_except(None)?;
         check_not_listed(&machine).await?;
     }
 
-    machine.prepare(&args.install, out).await?;
+    machine.install_and_check(&args.install, out).await?;
     match &args.machine {
-        Some(destination) => over_ssh(args, (&machine, destination), context, out).await,
+        Some(destination) => over_ssh(args, &machine, destination, context, out).await,
         None => on_this_machine(args, &machine, out).await,
     }
 }
@@ -113,41 +113,28 @@ async fn check_not_listed(machine: &Machine) -> Result<()> {
 /// Starts the first scheduler on this machine, creates the cluster, and joins the machine as its
 /// first node. With `--for-restore`, only starts an empty scheduler.
 async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> Result<()> {
-    let setup = Setup::new(machine, &args.settings, None)?;
-    if let Some(file) = &args.for_restore {
-        let advice = "if its data is lost, run `clusterctl leave --only scheduler --yes` first";
-        ensure!(machine.scheduler.is_none(), "this machine has a scheduler; {advice}");
-        let address = setup
-            .start_scheduler(Some((FIRST_SCHEDULER.parse()?, ClusterKey::load(file)?)))
-            .await?;
-        return Ok(out.line(format_args!(
-            "the scheduler at {address} is ready for `clusterctl cluster restore FILE`"
-        ))?);
+    let setup = Setup::for_init(machine, &args.settings)?;
+    if let Some(key_file) = &args.for_restore {
+        return start_empty_scheduler(machine, &setup, key_file, out).await;
     }
 
-    setup.check_node().await?;
+    setup.check_node_config().await?;
 
     // If the command is repeated, the existing scheduler keeps its settings and its cluster key.
-    let settings_and_key = match machine.scheduler {
-        Some(_) => None,
-        None => Some((FIRST_SCHEDULER.parse()?, ClusterKey::generate()?)),
-    };
-    step(out, "starting the scheduler".into(), setup.start_scheduler(settings_and_key)).await?;
+    let doing = "starting the scheduler".to_owned();
+    if machine.scheduler.is_some() {
+        step(out, doing, setup.start_existing_scheduler()).await?;
+    } else {
+        let config = FIRST_SCHEDULER_CONFIG.parse()?;
+        let cluster_key = ClusterKey::generate()?;
+        step(out, doing, setup.start_scheduler(config, &cluster_key)).await?;
+    }
 
     let client = &Client::with_sockets(&[SCHEDULER_SOCKET.into()])?;
     let cluster_id = bootstrap(machine, client).await?;
-    machine.check_cluster(Some(&cluster_id))?;
+    machine.check_in_no_cluster_except(Some(&cluster_id))?;
 
-    // The node joins like any other, with a token that exists only for this step.
-    let join = async |token: String| setup.join(&token.parse()?).await.map(drop);
-    let token_request = args.labels.request(JoinTokenKind::Node, Some(setup.name.as_str()));
-    step(out, "starting the node".into(), with_token(client, token_request, join)).await?;
-    step(
-        out,
-        format!("waiting for node/{}", setup.name),
-        wait_until_ready(setup.name.as_str(), client),
-    )
-    .await?;
+    join_as_first_node(&setup, &args.labels, client, out).await?;
 
     if args.print_context {
         return out.yaml(&admin_context(client).await?);
@@ -158,6 +145,41 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
     ))?;
     out.note("A restore needs the cluster key. Save `clusterctl cluster key` on another machine");
 
+    Ok(())
+}
+
+/// Starts a scheduler with the cluster key in `key_file`, and creates no cluster on it.
+async fn start_empty_scheduler(
+    machine: &Machine,
+    setup: &Setup<'_>,
+    key_file: &Path,
+    out: &mut Printer,
+) -> Result<()> {
+    let advice = "if its data is lost, run `clusterctl leave --only scheduler --yes` first";
+    ensure!(machine.scheduler.is_none(), "this machine has a scheduler; {advice}");
+
+    let config = FIRST_SCHEDULER_CONFIG.parse()?;
+    let cluster_key = ClusterKey::load(key_file)?;
+    let address = setup.start_scheduler(config, &cluster_key).await?;
+    Ok(out.line(format_args!(
+        "the scheduler at {address} is ready for `clusterctl cluster restore FILE`"
+    ))?)
+}
+
+/// Joins this machine like any other node, with a token, and waits until it is ready.
+async fn join_as_first_node(
+    setup: &Setup<'_>,
+    labels: &LabelFlags,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<()> {
+    let name = setup.name.as_str();
+    let token_request = labels.token_request(JoinTokenKind::Node, Some(name));
+    let join = async |token: String| setup.join(&token.parse()?).await.map(drop);
+    step(out, "starting the node".into(), with_temporary_token(client, token_request, join))
+        .await?;
+
+    step(out, format!("waiting for node/{name}"), wait_until_ready(name, client)).await?;
     Ok(())
 }
 
@@ -191,40 +213,26 @@ async fn admin_context(client: &Client) -> Result<ClientConfig> {
 }
 
 /// Runs `cluster init` on another machine, and saves the admin context that it prints, named after
-/// `name`. Also saves a copy of the cluster key on this machine.
+/// `context_name`. Also saves a copy of the cluster key on this machine.
 async fn over_ssh(
     args: &Args,
-    (machine, destination): (&Machine, &str),
-    name: Option<&str>,
+    machine: &Machine,
+    destination: &str,
+    context_name: Option<&str>,
     out: &mut Printer,
 ) -> Result<()> {
-    // A new scheduler defaults to the address at which ssh has reached its machine.
-    let mut settings = args.settings.clone();
-    if settings.address.is_none() && machine.scheduler.is_none() {
-        settings.address = machine.ssh_address;
-    }
-
-    // `--skip-checks` is safe, because the caller has already checked the machine.
-    let mut command =
-        ["cluster", "init", "--print-context", "--skip-checks"].map(String::from).to_vec();
-    command.extend(args.labels.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
-    command.extend(settings.to_flags());
-
-    let output =
-        step(out, format!("creating the cluster on {machine}"), machine.clusterctl(&command, ""))
-            .await?;
-    let printed = ClientConfig::parse(&output).ok().and_then(|file| file.get(file.current()).ok());
-
-    // A context can also name files on this machine, which the remote one must not get to choose.
-    let ClusterContext { servers, token, ca, .. } =
-        printed.context("the machine has printed no context")?;
-    let mut context = ClusterContext { servers, token, ca, ..Default::default() };
+    let arguments = remote_init_arguments(args, machine);
+    let no_input = "";
+    let creating = machine.clusterctl(&arguments, no_input);
+    let output = step(out, format!("creating the cluster on {machine}"), creating).await?;
+    let mut context = parse_printed_context(&output)?;
 
     // The context is saved even if the scheduler is unreachable, so that its token isn't lost.
-    let reached = reach(&mut context, destination).await;
-    let name = save_context(context, name, reached.is_ok())?;
+    let connected = connect_to_new_cluster(&mut context, destination).await;
+    let is_reachable = connected.is_ok();
+    let name = save_context(context, context_name, is_reachable)?;
 
-    let client = reached.with_context(|| {
+    let client = connected.with_context(|| {
         format!(
             "the cluster is ready, and context/{name} was saved, but this machine can't reach the \
              scheduler's port"
@@ -236,9 +244,35 @@ async fn over_ssh(
     key::save_copy(&cluster_id, &client, out).await
 }
 
+/// Returns the arguments with which `clusterctl` creates the cluster on the remote machine.
+fn remote_init_arguments(args: &Args, machine: &Machine) -> Vec<String> {
+    // A new scheduler defaults to the address at which ssh has reached its machine.
+    let mut settings = args.settings.clone();
+    if settings.address.is_none() && machine.scheduler.is_none() {
+        settings.address = machine.ssh_address;
+    }
+
+    // `--skip-checks` is safe, because the caller has already checked the machine.
+    let mut command =
+        ["cluster", "init", "--print-context", "--skip-checks"].map(String::from).to_vec();
+    command.extend(args.labels.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
+    command.extend(settings.to_flags());
+    command
+}
+
+/// Parses the output of `cluster init --print-context` on a remote machine.
+fn parse_printed_context(output: &str) -> Result<ClusterContext> {
+    let printed = ClientConfig::parse(output).ok().and_then(|file| file.get(file.current()).ok());
+
+    // A context can also name files on this machine, which the remote one must not get to choose.
+    let ClusterContext { servers, token, ca, .. } =
+        printed.context("the machine has printed no context")?;
+    Ok(ClusterContext { servers, token, ca, ..Default::default() })
+}
+
 /// Returns a client for the context. If the scheduler is behind NAT, makes the context use the host
 /// name of ssh.
-async fn reach(context: &mut ClusterContext, destination: &str) -> Result<Client> {
+async fn connect_to_new_cluster(context: &mut ClusterContext, destination: &str) -> Result<Client> {
     let error = match probe(context, context.servers.clone()).await {
         Ok(client) => return Ok(client),
         Err(error) => error,

@@ -66,13 +66,13 @@ pub(crate) struct CertificateArgs {
 }
 
 pub(super) async fn print(client: &Client, out: &mut Printer) -> Result<ExitCode> {
-    out.bytes(fetch(client).await?.text().as_bytes())?;
+    out.bytes(fetch_key(client).await?.text().as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Runs `cluster certificate`: fetches the cluster key, and signs a user's client certificate with
 /// it on this machine.
-pub(super) async fn issue(
+pub(super) async fn issue_certificate(
     args: &CertificateArgs,
     client: &Client,
     out: &mut Printer,
@@ -87,7 +87,10 @@ pub(super) async fn issue(
     );
 
     let subject = CertificateSubject::new(Peer::User(args.user.clone()), args.ttl);
-    fetch(client).await?.credentials(&subject)?.save(&CertificateFiles::in_dir(&args.dir))?;
+    let cluster_key = fetch_key(client).await?;
+    let credentials = cluster_key.credentials(&subject)?;
+    credentials.save(&CertificateFiles::in_dir(&args.dir))?;
+
     out.line(format_args!(
         "{} has the certificate and key of user/{}",
         args.dir.display(),
@@ -105,34 +108,26 @@ pub(super) async fn rotate(
     out: &mut Printer,
 ) -> Result<ExitCode> {
     let client = &connection.client()?;
-    let request = RotateClusterKeyRequest { validate_only: false };
-    let Cluster { cluster_id, schedulers, key_rotation, .. } = best_status(client).await?.1;
+    let status = best_status(client).await?;
 
-    // `key_rotation` is empty unless a rotation is in progress. In that case the request starts no
-    // other, so the command may be repeated while a scheduler is down.
-    if let Some(down) =
-        schedulers.iter().find(|scheduler| !scheduler.reachable && key_rotation.is_empty())
+    // During a rotation, the request starts no other. So the command may then be repeated while a
+    // scheduler is down.
+    let is_rotating = !status.key_rotation.is_empty();
+    if !is_rotating
+        && let Some(down) = status.schedulers.iter().find(|scheduler| !scheduler.reachable)
     {
         bail!("a rotation needs all schedulers; start or remove scheduler {}", down.id);
     }
 
+    let request = RotateClusterKeyRequest { validate_only: false };
     let started = client
         .call(async |channel| TrustServiceClient::new(channel).rotate_cluster_key(request).await)
         .await?;
 
     // Backups use the new key from now on, so it is saved before the wait. The client stays with
     // the scheduler that has started the rotation, which already has that key.
-    save_copy(&cluster_id, client, out).await?;
-
-    // The contexts with the same CA certificate as this connection are those of this cluster.
-    let mut config = ClientConfig::load()?;
-    let stale_contexts = config
-        .contexts
-        .values_mut()
-        .filter(|context| context.ca.is_some() && context.ca == connection.saved_ca);
-    if stale_contexts.map(|context| context.ca = Some(started.ca_certificate.clone())).count() > 0 {
-        config.save()?;
-    }
+    save_copy(&status.cluster_id, client, out).await?;
+    replace_ca_in_contexts(connection, &started.ca_certificate)?;
 
     if !args.wait.is_enabled() {
         out.line(format_args!(
@@ -143,7 +138,7 @@ pub(super) async fn rotate(
     }
 
     with_timeout(client, "waiting for the rotation", out, async |out| {
-        wait(started.number, client, out).await
+        wait_until_in_use(started.number, client, out).await
     })
     .await?;
     out.line(format_args!("cluster key {} is in use", started.number))?;
@@ -155,10 +150,28 @@ pub(super) async fn rotate(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn wait(number: u32, client: &Client, out: &mut Printer) -> Result<()> {
+/// Saves a new CA certificate in the contexts of this cluster: those that have the same one as
+/// `connection`.
+fn replace_ca_in_contexts(connection: &Connection, new_ca: &str) -> Result<()> {
+    let mut config = ClientConfig::load()?;
+    let mut has_changed = false;
+    for context in config.contexts.values_mut() {
+        if context.ca.is_some() && context.ca == connection.saved_ca {
+            context.ca = Some(new_ca.to_owned());
+            has_changed = true;
+        }
+    }
+
+    if has_changed {
+        config.save()?;
+    }
+    Ok(())
+}
+
+async fn wait_until_in_use(number: u32, client: &Client, out: &mut Printer) -> Result<()> {
     let mut waiting = Spinner::new(out);
     loop {
-        let status = best_status(client).await?.1;
+        let status = best_status(client).await?;
         if status.key_number >= number {
             return Ok(());
         }
@@ -173,7 +186,7 @@ async fn wait(number: u32, client: &Client, out: &mut Printer) -> Result<()> {
 pub(super) async fn save_copy(cluster_id: &str, client: &Client, out: &mut Printer) -> Result<()> {
     ensure!(cluster_id.chars().all(|c| c.is_ascii_hexdigit()), "invalid cluster ID {cluster_id:?}");
     let path = key_path(cluster_id)?;
-    replace_predecessor(&path, &fetch(client).await?)?;
+    replace_predecessor(&path, &fetch_key(client).await?)?;
     out.note(format_args!(
         "The cluster key is in {}. Keep it safe: a restore needs it",
         path.display()
@@ -194,7 +207,7 @@ fn replace_predecessor(path: &Path, key: &ClusterKey) -> Result<()> {
 }
 
 /// Warns if the saved copy of the cluster key is from before somebody else's rotation.
-pub(super) fn check_copy(status: &Cluster, out: &mut Printer) {
+pub(super) fn warn_if_copy_is_stale(status: &Cluster, out: &mut Printer) {
     let Ok(path) = key_path(&status.cluster_id) else { return };
     if ClusterKey::load(&path).is_ok_and(|key| key.number() < status.key_number) {
         let path = path.display();
@@ -204,7 +217,7 @@ pub(super) fn check_copy(status: &Cluster, out: &mut Printer) {
     }
 }
 
-async fn fetch(client: &Client) -> Result<ClusterKey> {
+async fn fetch_key(client: &Client) -> Result<ClusterKey> {
     let get = async |channel| {
         TrustServiceClient::new(channel).get_cluster_key(GetClusterKeyRequest {}).await
     };

@@ -15,7 +15,7 @@ use dray_proto::v1::{
 
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::output::enum_name::title;
-use crate::output::escape::printable;
+use crate::output::escape::{printable, printable_except};
 use crate::output::progress::Spinner;
 use crate::output::table::plain;
 use crate::output::{Printer, enum_name};
@@ -168,56 +168,53 @@ pub(super) async fn upgrade(
 }
 
 /// Runs `cluster maintenance`: shows, follows, pauses, resumes or cancels the latest maintenance.
-pub(super) async fn control(
+pub(super) async fn run_action(
     args: &MaintenanceArgs,
     client: &Client,
     out: &mut Printer,
 ) -> Result<ExitCode> {
-    let request_id = request_id();
-    let validate_only = false;
-    let call = async |channel| {
-        let mut service = MaintenanceServiceClient::new(channel);
-        let request_id = request_id.clone();
-        match args.action {
-            Action::Status | Action::Follow => {
-                service.get_maintenance(wire::GetMaintenanceRequest {}).await
-            }
-            Action::Pause => {
-                service
-                    .pause_maintenance(wire::PauseMaintenanceRequest { request_id, validate_only })
-                    .await
-            }
-            Action::Resume => {
-                service
-                    .resume_maintenance(wire::ResumeMaintenanceRequest {
-                        request_id,
-                        validate_only,
-                    })
-                    .await
-            }
-            Action::Cancel => {
-                service
-                    .cancel_maintenance(wire::CancelMaintenanceRequest {
-                        request_id,
-                        validate_only,
-                    })
-                    .await
-            }
-        }
-    };
-
-    let maintenance = match client.call(call).await {
+    let maintenance = match request_action(args.action, client).await {
+        Ok(maintenance) => maintenance,
         Err(error) if error.code() == Some(tonic::Code::NotFound) => {
             bail!("there has been no maintenance; start one with `clusterctl cluster reboot`")
         }
-        found => found?,
+        Err(error) => return Err(error.into()),
     };
 
     if matches!(args.action, Action::Follow | Action::Resume) && args.wait.is_enabled() {
         return follow(client, args.output, out).await;
     }
 
-    print(&maintenance, args.output, out).map(|()| ExitCode::SUCCESS)
+    print(&maintenance, args.output, out)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Makes the call for an action, and returns the maintenance as it is afterwards.
+async fn request_action(action: Action, client: &Client) -> Result<Maintenance, CallError> {
+    let request_id = request_id();
+    let validate_only = false;
+    let call = async |channel| {
+        let mut service = MaintenanceServiceClient::new(channel);
+        let request_id = request_id.clone();
+        match action {
+            Action::Status | Action::Follow => {
+                service.get_maintenance(wire::GetMaintenanceRequest {}).await
+            }
+            Action::Pause => {
+                let request = wire::PauseMaintenanceRequest { request_id, validate_only };
+                service.pause_maintenance(request).await
+            }
+            Action::Resume => {
+                let request = wire::ResumeMaintenanceRequest { request_id, validate_only };
+                service.resume_maintenance(request).await
+            }
+            Action::Cancel => {
+                let request = wire::CancelMaintenanceRequest { request_id, validate_only };
+                service.cancel_maintenance(request).await
+            }
+        }
+    };
+    client.call(call).await
 }
 
 /// Prints the plan of a maintenance, and starts it unless a machine is blocked. `work` says what to
@@ -252,6 +249,29 @@ async fn start(
         ReportFormat::Json => {}
     }
 
+    print_plan_notes(&plan, out);
+
+    if is_blocked {
+        bail!("nothing was changed, because not every machine can go down");
+    }
+    if args.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let started = request_start(client, &request).await?;
+    if args.wait.is_enabled() {
+        return follow(client, args.output, out).await;
+    }
+
+    match args.output {
+        ReportFormat::Json => print(&started, args.output, out)?,
+        ReportFormat::Table => out.note(CONTINUES_NOTE),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints which tasks a maintenance would stop, and which schedulers it would leave out.
+fn print_plan_notes(plan: &Maintenance, out: &mut Printer) {
     for machine in plan.machines.iter().filter(|machine| !machine.stopped_tasks.is_empty()) {
         out.note(format_args!(
             "stopped during the turn of {}: {}",
@@ -265,22 +285,6 @@ async fn start(
             "scheduler {id} is on a machine without a node agent, which is left alone"
         ));
     }
-
-    if is_blocked {
-        bail!("nothing was changed, because not every machine can go down");
-    }
-    if args.dry_run {
-        return Ok(ExitCode::SUCCESS);
-    }
-
-    let started = request_start(client, &request).await?;
-    match (args.wait.is_enabled(), args.output) {
-        (true, _) => return follow(client, args.output, out).await,
-        (false, ReportFormat::Json) => print(&started, args.output, out)?,
-        (false, ReportFormat::Table) => out.note(GOES_ON),
-    }
-
-    Ok(ExitCode::SUCCESS)
 }
 
 async fn request_start(
@@ -294,17 +298,17 @@ async fn request_start(
         .await
 }
 
-const GOES_ON: &str = "the maintenance goes on; see `clusterctl cluster maintenance`";
+const CONTINUES_NOTE: &str = "the maintenance goes on; see `clusterctl cluster maintenance`";
 
 /// Shows the progress of the maintenance until it stops running, and fails unless it has completed.
 /// Ctrl-C only stops the waiting.
 async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Result<ExitCode> {
     let following =
         with_timeout(client, "waiting for the maintenance, which goes on", out, async |out| {
-            until_stopped(client, out).await
+            poll_until_stopped(client, out).await
         });
     let Some(maintenance) = unless_interrupted(following).await? else {
-        out.note(GOES_ON);
+        out.note(CONTINUES_NOTE);
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     if matches!(format, ReportFormat::Json) {
@@ -328,7 +332,7 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
         _ => bail!(
             "the maintenance has stopped after {done} of {total} machines: {}\n\
              run `clusterctl cluster maintenance resume`, or `cancel`",
-            printable(&maintenance.message, "\n")
+            printable_except(&maintenance.message, "\n")
         ),
     }
 
@@ -337,7 +341,7 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
 
 /// Polls the maintenance until it is no longer running, and returns it. Prints a line whenever the
 /// current machine or its step changes.
-async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance> {
+async fn poll_until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance> {
     let mut spinner = Spinner::new(out);
     let mut printed_step = None;
     loop {
@@ -352,27 +356,14 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
                 return Ok(maintenance);
             }
             Ok(maintenance) => {
-                let current = maintenance
-                    .machines
-                    .iter()
-                    .enumerate()
-                    .find(|(_, machine)| machine.step() != MaintenanceStep::Done);
-
-                let step = current.map(|(i, machine)| {
-                    format!(
-                        "[{}/{}] {}: {}",
-                        i + 1,
-                        maintenance.machines.len(),
-                        machine.node,
-                        enum_name::of(machine.step())
-                    )
-                });
-                if let Some(step) = step.filter(|step| printed_step.as_ref() != Some(step)) {
+                if let Some(step) = format_current_step(&maintenance)
+                    && printed_step.as_ref() != Some(&step)
+                {
                     spinner.print_above(out, &step);
                     printed_step = Some(step);
                 }
 
-                spinner.set_message_quietly(out, printable(&maintenance.message, ""));
+                spinner.set_message_quietly(out, printable(&maintenance.message));
             }
             // The only scheduler that this client knows may be rebooting.
             Err(CallError::Unreachable { .. }) => {
@@ -386,6 +377,15 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
     }
 }
 
+/// Formats the step of the first machine that isn't done, as `[NUMBER/TOTAL] NODE: STEP`.
+fn format_current_step(maintenance: &Maintenance) -> Option<String> {
+    let machines = &maintenance.machines;
+    let index = machines.iter().position(|machine| machine.step() != MaintenanceStep::Done)?;
+    let machine = &machines[index];
+    let step = enum_name::of(machine.step());
+    Some(format!("[{}/{}] {}: {step}", index + 1, machines.len(), machine.node))
+}
+
 fn print(maintenance: &Maintenance, format: ReportFormat, out: &mut Printer) -> Result<()> {
     if matches!(format, ReportFormat::Json) {
         return out.json(&Json::of(maintenance));
@@ -395,7 +395,7 @@ fn print(maintenance: &Maintenance, format: ReportFormat, out: &mut Printer) -> 
     out.line(format_args!(
         "{}{separator}{}",
         title(enum_name::of(maintenance.phase())),
-        printable(&maintenance.message, "\n")
+        printable_except(&maintenance.message, "\n")
     ))?;
 
     Ok(out.bytes(table(maintenance).as_bytes())?)

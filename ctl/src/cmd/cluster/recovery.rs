@@ -7,7 +7,7 @@ use dray_client::{Client, request_id};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::{RecoverClusterRequest, ResumeClusterRequest, ResumeClusterResponse};
 
-use crate::cluster_status::{best_status, status};
+use crate::cluster_status::{best_scheduler_and_status, status};
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::render::status::has_leader;
@@ -75,17 +75,16 @@ pub(super) async fn recover(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     // This client talks to only one scheduler: a failover must not repeat the call on a second.
-    let survivor = best_status(client)
-        .await?
-        .0
-        .ok_or_else(|| anyhow::anyhow!("no scheduler responds in time"))?;
+    let (survivor, _status) = best_scheduler_and_status(client).await?;
+    let survivor = survivor.ok_or_else(|| anyhow::anyhow!("no scheduler responds in time"))?;
+
     let request = RecoverClusterRequest { validate_only: !args.yes };
     let response = survivor
         .call(async |channel| ClusterServiceClient::new(channel).recover_cluster(request).await)
         .await?;
     let id = response.id;
 
-    let removed = list(&response.removed_schedulers);
+    let removed = join_or_none(&response.removed_schedulers);
     if !args.yes {
         out.line(format_args!(
             "scheduler/{id} would be the only scheduler; to be removed for good: {removed}"
@@ -98,12 +97,15 @@ pub(super) async fn recover(
     }
 
     out.line(format_args!("scheduler/{id} is the only scheduler; removed: {removed}"))?;
-    show_next_step(&survivor, out).await
+    show_how_to_resume(&survivor, out).await
 }
 
 /// Shows the differences after a restore or a recovery, which has succeeded even if this fails.
-pub(super) async fn show_next_step(client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    if let Err(error) = preview(client, Format::default(), out).await {
+pub(super) async fn show_how_to_resume(
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    if let Err(error) = preview_resume(client, Format::default(), out).await {
         out.warning(format_args!(
             "the cluster is on hold, but `clusterctl cluster resume` failed: {error:#}"
         ));
@@ -119,25 +121,21 @@ pub(super) async fn resume(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     if !args.yes && args.confirm.is_none() {
-        return preview(client, args.output, out).await.map(|()| ExitCode::FAILURE);
+        preview_resume(client, args.output, out).await?;
+        return Ok(ExitCode::FAILURE);
     }
-
-    let ignore_missing_nodes = args.ignore_missing_nodes;
 
     // The confirmation code is the preview's etag, so the request fails if a node has reported
     // since. With `--yes` the etag is empty, which skips that check.
     let etag = args.confirm.map(|code| code.to_string()).unwrap_or_default();
-    let resumed = call(
-        client,
-        ResumeClusterRequest {
-            request_id: request_id(),
-            validate_only: false,
-            ignore_missing_nodes,
-            etag,
-        },
-    )
-    .await?;
-    show(&resumed, args.output, out)?;
+    let request = ResumeClusterRequest {
+        request_id: request_id(),
+        validate_only: false,
+        ignore_missing_nodes: args.ignore_missing_nodes,
+        etag,
+    };
+    let resumed = request_resume(client, request).await?;
+    show_differences(&resumed, args.output, out)?;
 
     if args.output.is_human_readable() {
         out.line(format_args!("cluster resumed as generation {}", resumed.generation))?;
@@ -147,7 +145,7 @@ pub(super) async fn resume(
 }
 
 /// Shows how the nodes differ from the schedulers' state, and the command that confirms this.
-async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {
+async fn preview_resume(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {
     wait_for_reports(client, out).await?;
 
     // Missing nodes must not fail the preview, which lists them below.
@@ -156,14 +154,14 @@ async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::
         ignore_missing_nodes: true,
         ..Default::default()
     };
-    let planned = call(client, request).await?;
-    show(&planned, format, out)?;
+    let planned = request_resume(client, request).await?;
+    show_differences(&planned, format, out)?;
 
     let confirm = format!("clusterctl cluster resume --confirm {}", planned.etag);
     if planned.missing_nodes.is_empty() {
         out.note(format_args!("The cluster is on hold. To adopt this, run `{confirm}`"));
     } else {
-        out.warning(format_args!("no report from {}", list(&planned.missing_nodes)));
+        out.warning(format_args!("no report from {}", join_or_none(&planned.missing_nodes)));
         out.note(format_args!(
             "The cluster is on hold. Start those agents, with this scheduler in their \
              `schedulers`. If their machines are off for good, run `{confirm} \
@@ -181,13 +179,11 @@ async fn wait_for_reports(client: &Client, out: &mut Printer) -> anyhow::Result<
     let started = Instant::now();
     while started.elapsed() < REPORT_TIMEOUT {
         let cluster = status(client).await?;
-        let Some(hold) = cluster
-            .hold
-            .as_ref()
-            .filter(|hold| !hold.missing_nodes.is_empty() || !has_leader(&cluster))
-        else {
+        // A cluster that isn't on hold expects no reports.
+        let Some(hold) = &cluster.hold else { break };
+        if hold.missing_nodes.is_empty() && has_leader(&cluster) {
             break;
-        };
+        }
 
         waiting.set_message(
             out,
@@ -200,7 +196,7 @@ async fn wait_for_reports(client: &Client, out: &mut Printer) -> anyhow::Result<
     Ok(())
 }
 
-async fn call(
+async fn request_resume(
     client: &Client,
     request: ResumeClusterRequest,
 ) -> anyhow::Result<ResumeClusterResponse> {
@@ -213,7 +209,11 @@ async fn call(
     Ok(client.call(resume).await?)
 }
 
-fn show(response: &ResumeClusterResponse, format: Format, out: &mut Printer) -> anyhow::Result<()> {
+fn show_differences(
+    response: &ResumeClusterResponse,
+    format: Format,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     match format {
         Format::Data(encoding) => out.data(encoding, &dray_api::json::Json::of(response)),
         _ if response.differences.is_empty() => {
@@ -227,7 +227,7 @@ fn show(response: &ResumeClusterResponse, format: Format, out: &mut Printer) -> 
     }
 }
 
-pub(super) fn list(items: &[impl ToString]) -> String {
+pub(super) fn join_or_none(items: &[impl ToString]) -> String {
     if items.is_empty() {
         "none".into()
     } else {

@@ -105,15 +105,15 @@ impl<'a> BundleCollector<'a> {
         logs: bool,
     ) -> Result<CollectedBundle> {
         match clients(connection) {
-            Ok(clients) => self.cluster(&clients, logs).await?,
+            Ok(clients) => self.add_cluster_state(&clients, logs).await?,
             Err(error) => {
                 self.record_missing("cluster state", format_args!("{error:#}"));
-                self.version(None)?;
+                self.add_versions(None)?;
             }
         }
 
         if let Some(dir) = connection.local_dir() {
-            self.daemons(&dir)?;
+            self.add_daemon_logs(&dir)?;
         }
 
         self.finish()
@@ -131,35 +131,35 @@ impl<'a> BundleCollector<'a> {
 
     /// Adds the cluster status, the object lists, `describe` output and task logs to the support
     /// bundle, using the scheduler API.
-    async fn cluster(&mut self, clients: &Clients, with_task_logs: bool) -> Result<()> {
+    async fn add_cluster_state(&mut self, clients: &Clients, with_task_logs: bool) -> Result<()> {
         self.show_progress("fetching the scheduler status");
         let status = match status(&clients.normal).await {
             Ok(status) => Some(status),
             Err(error @ CallError::Unreachable { .. }) => {
                 // The other requests would fail, too: one message is enough.
                 self.record_missing("cluster state", error);
-                return self.version(None);
+                return self.add_versions(None);
             }
             Err(error) => {
                 self.record_missing("status.json", error);
                 None
             }
         };
-        self.version(status.as_ref().map(|status| status.version.as_str()))?;
+        self.add_versions(status.as_ref().map(|status| status.version.as_str()))?;
 
         // Everything below is rendered from these lists, so they are redacted first.
         self.fetch_lists(clients).await;
         self.redact_lists();
         self.add_status(status.as_ref())?;
         self.add_lists()?;
-        self.describe()?;
+        self.add_descriptions()?;
 
-        if with_task_logs { self.task_logs(&clients.normal).await } else { Ok(()) }
+        if with_task_logs { self.add_task_logs(&clients.normal).await } else { Ok(()) }
     }
 
     /// Adds the client and server versions to the support bundle. This file doesn't count toward
     /// `files_collected`, because it is written even if the cluster is unreachable.
-    fn version(&mut self, server: Option<&str>) -> Result<()> {
+    fn add_versions(&mut self, server: Option<&str>) -> Result<()> {
         self.archive.add("version.json", &json(&versions(server))?)
     }
 
@@ -193,8 +193,8 @@ impl<'a> BundleCollector<'a> {
         let Some(status) = status else { return Ok(()) };
         let view = json(&StatusView::of(
             status,
-            self.list(ObjectKind::Node),
-            self.list(ObjectKind::Task),
+            self.fetched(ObjectKind::Node),
+            self.fetched(ObjectKind::Task),
         ))?;
         self.add("status.json", &view)
     }
@@ -209,7 +209,7 @@ impl<'a> BundleCollector<'a> {
     }
 
     /// Adds the `describe` output of the failed and unfinished objects, up to a limit per kind.
-    fn describe(&mut self) -> Result<()> {
+    fn add_descriptions(&mut self) -> Result<()> {
         let mut texts = Vec::new();
         let mut skipped = 0;
         for (kind, objects) in &self.lists {
@@ -218,7 +218,10 @@ impl<'a> BundleCollector<'a> {
             for object in chosen {
                 let name =
                     format!("describe/{}-{}.txt", kind.singular(), file_name(&object.name()));
-                texts.push((name, render::describe(object, &self.parts_of(object), unix_ms())?));
+                texts.push((
+                    name,
+                    render::describe(object, &self.related_objects(object), unix_ms())?,
+                ));
             }
         }
 
@@ -239,15 +242,15 @@ impl<'a> BundleCollector<'a> {
         Ok(())
     }
 
-    fn parts_of(&self, whole: &Object) -> Vec<(ObjectKind, Vec<Object>)> {
-        let latest = |kind| latest_related(whole, kind, self.list(kind).unwrap_or_default());
+    fn related_objects(&self, whole: &Object) -> Vec<(ObjectKind, Vec<Object>)> {
+        let latest = |kind| latest_related(whole, kind, self.fetched(kind).unwrap_or_default());
         whole.kind().info().related.iter().map(|&kind| (kind, latest(kind))).collect()
     }
 
     /// Adds the logs of at most `MAX_TASK_LOGS` tasks, or none if they can't be redacted.
-    async fn task_logs(&mut self, client: &Client) -> Result<()> {
+    async fn add_task_logs(&mut self, client: &Client) -> Result<()> {
         // Without the workloads, the values to redact are unknown.
-        if self.list(ObjectKind::Workload).is_none() {
+        if self.fetched(ObjectKind::Workload).is_none() {
             self.record_missing(
                 "logs/",
                 "skipped because the `env:` values to redact could not be fetched",
@@ -255,7 +258,7 @@ impl<'a> BundleCollector<'a> {
             return Ok(());
         }
 
-        let tasks = self.list(ObjectKind::Task).unwrap_or_default().to_vec();
+        let tasks = self.fetched(ObjectKind::Task).unwrap_or_default().to_vec();
         let (chosen, left_out) = tasks_to_log(&tasks);
         if left_out > 0 {
             self.record_missing(
@@ -268,7 +271,7 @@ impl<'a> BundleCollector<'a> {
     }
 
     /// Collects the logs of a local cluster's schedulers and agents.
-    fn daemons(&mut self, dir: &Path) -> Result<()> {
+    fn add_daemon_logs(&mut self, dir: &Path) -> Result<()> {
         let logs = match daemon_logs(dir) {
             Ok(logs) => logs,
             Err(error) => {
@@ -277,8 +280,9 @@ impl<'a> BundleCollector<'a> {
             }
         };
 
-        // Unlike task logs, these are included even if the values to redact are unknown.
-        if !logs.is_empty() && self.list(ObjectKind::Workload).is_none() {
+        // The values to redact come from the workloads. Unlike task logs, these logs are included
+        // even if that list is missing.
+        if !logs.is_empty() && self.fetched(ObjectKind::Workload).is_none() {
             self.record_missing(
                 "daemons/",
                 "not redacted because the `env:` values could not be fetched; these logs usually \
@@ -288,16 +292,15 @@ impl<'a> BundleCollector<'a> {
 
         for (name, path) in logs {
             self.show_progress(format_args!("reading the log of {name}"));
-            match tail::read_tail(&path, DAEMON_LOG_BYTES)
-                .with_context(|| path.display().to_string())
-            {
+            let file = format!("daemons/{name}.log");
+            let tail = tail::read_tail(&path, DAEMON_LOG_BYTES);
+            match tail.with_context(|| path.display().to_string()) {
                 Ok(text) => {
                     let redacted = self.secrets.redact(&text);
-                    self.add(&format!("daemons/{name}.log"), &redacted)?;
+                    self.add(&file, &redacted)?;
                     self.parts.daemon_logs += 1;
                 }
-                Err(error) => self
-                    .record_missing(format_args!("daemons/{name}.log"), format_args!("{error:#}")),
+                Err(error) => self.record_missing(&file, format_args!("{error:#}")),
             }
         }
 
@@ -305,7 +308,7 @@ impl<'a> BundleCollector<'a> {
     }
 
     /// Returns the already fetched cluster objects of one kind, or `None` if listing them failed.
-    fn list(&self, kind: ObjectKind) -> Option<&[Object]> {
+    fn fetched(&self, kind: ObjectKind) -> Option<&[Object]> {
         self.lists.iter().find(|(known, _)| *known == kind).map(|(_, objects)| objects.as_slice())
     }
 

@@ -8,6 +8,7 @@ use dray_model::namespace::explicit;
 use dray_proto::v1::{CommitImageRequest, Image, Task, TaskPhase};
 
 use crate::cmd::EXIT_INTERRUPTED;
+use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::stream::container::{ContainerArgs, ContainerRef, containers};
@@ -60,24 +61,23 @@ pub(super) async fn run(
         current.phase() == TaskPhase::Running && !current.pause_requested && !args.no_pause;
     let committed = unless_interrupted(async {
         if must_pause {
-            set_paused(client, task, true, out).await?;
+            let paused = true;
+            set_paused(client, task, paused, out).await?;
         }
         commit(args, &container, client, out).await
     })
     .await;
 
     // Unpause even after an error or Ctrl-C.
-    let unpaused = if must_pause {
-        unless_interrupted(set_paused(client, task, false, out)).await.map(drop)
-    } else {
-        Ok(())
-    };
-    unpaused.with_context(|| {
-        format!("{task} may still be paused; try `clusterctl unpause {}`", explicit(&task))
-    })?;
+    if must_pause {
+        let paused = false;
+        unless_interrupted(set_paused(client, task, paused, out)).await.with_context(|| {
+            format!("{task} may still be paused; try `clusterctl unpause {}`", explicit(&task))
+        })?;
+    }
 
     let Some(image) = committed? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
-    super::report(out, vec![image], "committed", args.output)?;
+    super::print_images(out, vec![image], "committed", args.output)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -102,6 +102,6 @@ async fn commit(
     };
     let call = async |channel| containers(channel).commit_image(request.clone()).await;
 
-    // There is no timeout per attempt, because archiving the files can take long.
-    Ok(client.call_with(RetryPolicy::FailFast, None, call).await?)
+    // Archiving the files can take long.
+    Ok(client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, call).await?)
 }

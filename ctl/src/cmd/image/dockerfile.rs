@@ -62,5 +62,5 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         options: args.options.clone(),
     };
     let image = build(client, &wanted, out).await?;
-    super::report(out, vec![image], "built", args.output)
+    super::print_images(out, vec![image], "built", args.output)
 }

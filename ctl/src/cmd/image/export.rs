@@ -34,24 +34,36 @@ pub(super) struct Args {
     output: Option<PathBuf>,
 }
 
-/// Runs `clusterctl image export`. The output file is renamed into place once it is complete.
+/// Runs `clusterctl image export`.
 pub(super) async fn run(
     args: &Args,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let Some(path) = args.output.as_ref().filter(|path| *path != Path::new("-")) else {
-        if std::io::stdout().is_terminal() {
-            bail_usage!(
-                "refusing to write an archive to a terminal; use -o FILE or redirect the output"
-            );
-        }
+    match &args.output {
+        Some(path) if path != Path::new("-") => export_to_file(args, path, client, out).await,
+        Some(_) | None => export_to_stdout(args, client, out).await,
+    }
+}
 
-        return export(client, &args.reference, std::io::stdout(), out)
-            .await
-            .map(|_| ExitCode::SUCCESS);
-    };
+async fn export_to_stdout(args: &Args, client: &Client, out: &Printer) -> anyhow::Result<ExitCode> {
+    if std::io::stdout().is_terminal() {
+        bail_usage!(
+            "refusing to write an archive to a terminal; use -o FILE or redirect the output"
+        );
+    }
 
+    export(client, &args.reference, std::io::stdout(), out).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Exports the image to a temporary file, and renames that to `path` once it is complete.
+async fn export_to_file(
+    args: &Args,
+    path: &Path,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     // The final rename would replace a symbolic link or a device, instead of writing to it.
     let is_special = path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
     anyhow::ensure!(
@@ -61,7 +73,9 @@ pub(super) async fn run(
     );
 
     let saved = download::to_file(path, async |file| {
-        export(client, &args.reference, file.try_clone().await?.into_std().await, out).await
+        // `export` takes a blocking writer.
+        let blocking_file = file.try_clone().await?.into_std().await;
+        export(client, &args.reference, blocking_file, out).await
     });
     let Some(size) = unless_interrupted(saved).await? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));

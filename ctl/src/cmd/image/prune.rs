@@ -47,21 +47,16 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             ..Default::default()
         };
 
-        match client
-            .call(async |channel| {
-                ImageServiceClient::new(channel).delete_image(request.clone()).await
-            })
-            .await
-        {
-            Err(error) if error.has_reason(Reason::InUse) => {}
-            deleted => {
-                out.line(format_args!(
-                    "image/{} deleted{}",
-                    deleted?.name(),
-                    dry_suffix(validate_only)
-                ))?;
+        let delete =
+            async |channel| ImageServiceClient::new(channel).delete_image(request.clone()).await;
+        match client.call(delete).await {
+            Ok(image) => {
+                let dry = dry_suffix(validate_only);
+                out.line(format_args!("image/{} deleted{dry}", image.name()))?;
                 found_unused = true;
             }
+            Err(error) if error.has_reason(Reason::InUse) => {}
+            Err(error) => return Err(error.into()),
         }
     }
 

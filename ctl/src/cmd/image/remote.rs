@@ -10,7 +10,8 @@ use dray_proto::v1::image_event::Event;
 use dray_proto::v1::image_service_client::ImageServiceClient;
 use dray_proto::v1::{Image, ImageEvent, PullImageRequest, PushImageRequest, SearchImagesRequest};
 
-use super::report;
+use super::print_images;
+use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::error::{UsageError, bail_usage};
 use crate::output::image_progress::ProgressLine;
 use crate::output::{Format, Printer};
@@ -105,7 +106,7 @@ pub(super) async fn pull(
             PullImageRequest { name: reference.clone(), if_missing: false, platform, node };
         images.push(pull_one(client, &request, out).await?);
     }
-    report(out, images, "pulled", args.output)
+    print_images(out, images, "pulled", args.output)
 }
 
 /// Runs `clusterctl image push`.
@@ -115,7 +116,7 @@ pub(super) async fn push(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let target = args.target.as_ref().unwrap_or(&args.source);
-    check_registry(target)?;
+    check_has_registry(target)?;
 
     let request = PushImageRequest { name: args.source.clone(), target: target.clone() };
     let what = format!("pushing {} from the cluster to {target}", args.source);
@@ -130,7 +131,7 @@ pub(super) async fn push(
     let image = crate::wait::with_timeout(client, "waiting for the push", out, pushing)
         .await
         .context(what)?;
-    report(out, vec![image], "pushed", args.output)
+    print_images(out, vec![image], "pushed", args.output)
 }
 
 /// Runs `clusterctl image search`.
@@ -141,7 +142,7 @@ pub(super) async fn search(
 ) -> anyhow::Result<()> {
     let request = SearchImagesRequest { term: args.term.clone(), tags: args.tags };
     let ask = async |channel| ImageServiceClient::new(channel).search_images(request.clone()).await;
-    let response = client.call_with(RetryPolicy::FailFast, None, ask).await?;
+    let response = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, ask).await?;
     let found = &response.items;
     match args.output {
         Format::Data(encoding) => out.data(encoding, &Json::of(&response))?,
@@ -157,7 +158,7 @@ pub(super) async fn search(
 }
 
 /// Refuses a name without a host, so that no image is published on Docker Hub by accident.
-fn check_registry(target: &str) -> Result<(), UsageError> {
+fn check_has_registry(target: &str) -> Result<(), UsageError> {
     if !target.split_once('/').is_some_and(|(host, _)| is_host(host)) {
         bail_usage!(
             "{target} names no registry; for Docker Hub, push to docker.io/USER/NAME, and for an \
@@ -207,7 +208,7 @@ mod tests {
         for (target, is_accepted) in
             [("shop:2", false), ("alice/shop:2", false), ("docker.io/alice/shop:2", true)]
         {
-            assert_eq!(check_registry(target).is_ok(), is_accepted, "{target}");
+            assert_eq!(check_has_registry(target).is_ok(), is_accepted, "{target}");
         }
     }
 }

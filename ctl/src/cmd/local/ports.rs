@@ -41,9 +41,9 @@ struct NodeDialer {
     client_netns: PathBuf,
     nodes: Vec<Member>,
     /// Index in `nodes` of the node that last accepted a connection.
-    last: AtomicUsize,
+    last_accepting_node: AtomicUsize,
     /// The ingress's floating IP.
-    ingress: Mutex<Option<Ipv4Addr>>,
+    ingress_ip: Mutex<Option<Ipv4Addr>>,
 }
 
 /// Forwards the local cluster's published ports to the host's `localhost` until the process is
@@ -55,8 +55,8 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let dialer = Arc::new(NodeDialer {
         client_netns: layout.netns(client),
         nodes,
-        last: AtomicUsize::new(0),
-        ingress: Mutex::default(),
+        last_accepting_node: AtomicUsize::new(0),
+        ingress_ip: Mutex::default(),
     });
 
     // The listeners outlive a failed watch, so that forwarding continues meanwhile.
@@ -64,11 +64,11 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     loop {
         // There is no scheduler socket yet while the cluster is starting.
         let sockets = sockets(&layout.dir);
-        if !sockets.is_empty()
-            && let Err(error) =
-                follow(&Client::with_sockets(&sockets)?, &dialer, &mut listeners).await
-        {
-            eprintln!("failed to watch workloads for published ports: {error:#}");
+        if !sockets.is_empty() {
+            let api = Client::with_sockets(&sockets)?;
+            if let Err(error) = follow_published_ports(&api, &dialer, &mut listeners).await {
+                eprintln!("failed to watch workloads for published ports: {error:#}");
+            }
         }
         tokio::time::sleep(WATCH_RETRY_INTERVAL).await;
     }
@@ -76,7 +76,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
 
 /// Watches the workloads and the ingress's task, and starts or stops `listeners` to match their
 /// ports. Returns only if a watch fails.
-async fn follow(
+async fn follow_published_ports(
     client: &Client,
     dialer: &Arc<NodeDialer>,
     listeners: &mut BTreeMap<u16, JoinHandle<()>>,
@@ -89,39 +89,53 @@ async fn follow(
         // Cancel-safe: `next` holds no change across an await.
         tokio::select! {
             change = workloads.next() => match change? {
-                WatchEvent::Updated(workload) =>
-                    drop(ports_by_workload.insert(workload.name().into(), ports(&workload))),
-                WatchEvent::Removed(workload) => drop(ports_by_workload.remove(workload.name())),
+                WatchEvent::Updated(workload) => {
+                    ports_by_workload.insert(workload.name().into(), published_ports(&workload));
+                }
+                WatchEvent::Removed(workload) => {
+                    ports_by_workload.remove(workload.name());
+                }
                 WatchEvent::Restarted => ports_by_workload.clear(),
                 WatchEvent::Synced => {}
             },
             change = ingress_tasks.next() => match change? {
-                WatchEvent::Updated(task) => *dialer.ingress() = task.floating_ip.parse().ok(),
-                WatchEvent::Removed(_) | WatchEvent::Restarted => *dialer.ingress() = None,
+                WatchEvent::Updated(task) => *dialer.ingress_ip() = task.floating_ip.parse().ok(),
+                WatchEvent::Removed(_) | WatchEvent::Restarted => *dialer.ingress_ip() = None,
                 WatchEvent::Synced => {}
             },
         }
 
         let mut wanted: BTreeSet<u16> = ports_by_workload.values().flatten().copied().collect();
         // An ingress with a floating IP publishes no ports, so its standard ports are added.
-        wanted.extend(dialer.ingress().iter().flat_map(|_| INGRESS_PORTS));
-        // A listener that has failed is dropped too, so that it is started again below.
-        listeners.retain(|port, serving| {
-            let stays = wanted.contains(port) && !serving.is_finished();
-            if !stays {
-                serving.abort();
-            }
-            stays
-        });
-
-        for port in wanted {
-            listeners.entry(port).or_insert_with(|| tokio::spawn(serve(port, dialer.clone())));
+        if dialer.ingress_ip().is_some() {
+            wanted.extend(INGRESS_PORTS);
         }
+        update_listeners(listeners, wanted, dialer);
+    }
+}
+
+/// Starts and stops listeners, so that there is one for each `wanted` port.
+fn update_listeners(
+    listeners: &mut BTreeMap<u16, JoinHandle<()>>,
+    wanted: BTreeSet<u16>,
+    dialer: &Arc<NodeDialer>,
+) {
+    // A listener that has failed is dropped too, so that it is started again below.
+    listeners.retain(|port, serving| {
+        let stays = wanted.contains(port) && !serving.is_finished();
+        if !stays {
+            serving.abort();
+        }
+        stays
+    });
+
+    for port in wanted {
+        listeners.entry(port).or_insert_with(|| tokio::spawn(serve(port, dialer.clone())));
     }
 }
 
 /// The TCP ports that a workload publishes.
-fn ports(workload: &Workload) -> BTreeSet<u16> {
+fn published_ports(workload: &Workload) -> BTreeSet<u16> {
     let template = workload.spec.as_ref().and_then(|spec| spec.template.as_ref());
     let ports = template
         .iter()
@@ -147,22 +161,27 @@ async fn serve(port: u16, dialer: Arc<NodeDialer>) {
 
     eprintln!("forwarding localhost:{port} to the cluster");
     loop {
-        let mut stream = accept(&listener).await;
+        let stream = accept(&listener).await;
         let dialer = dialer.clone();
         tokio::spawn(async move {
-            let dialled = tokio::task::spawn_blocking(move || dialer.dial(port)).await;
-            match dialled.map_err(anyhow::Error::from).and_then(|dialled| dialled) {
-                // Ignore errors: either side may close the connection at any time.
-                Ok(mut upstream) => drop(copy_bidirectional(&mut stream, &mut upstream).await),
-                Err(error) => eprintln!("failed to forward port {port}: {error:#}"),
+            if let Err(error) = forward(stream, port, dialer).await {
+                eprintln!("failed to forward port {port}: {error:#}");
             }
         });
     }
 }
 
+/// Relays one connection to a published port, until it is closed.
+async fn forward(mut stream: TcpStream, port: u16, dialer: Arc<NodeDialer>) -> Result<()> {
+    let mut upstream = tokio::task::spawn_blocking(move || dialer.dial(port)).await??;
+    // Ignore errors: either side may close the connection at any time.
+    let _ = copy_bidirectional(&mut stream, &mut upstream).await;
+    Ok(())
+}
+
 impl NodeDialer {
-    fn ingress(&self) -> std::sync::MutexGuard<'_, Option<Ipv4Addr>> {
-        self.ingress.lock().unwrap_or_else(PoisonError::into_inner)
+    fn ingress_ip(&self) -> std::sync::MutexGuard<'_, Option<Ipv4Addr>> {
+        self.ingress_ip.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Connects to a published port on any node that accepts the connection.
@@ -188,18 +207,21 @@ impl NodeDialer {
     /// Tries once to connect to a published port on each node, starting with the node that last
     /// accepted a connection.
     fn try_all(&self, port: u16) -> Option<std::net::TcpStream> {
-        let ingress = self.ingress().filter(|_| INGRESS_PORTS.contains(&port));
-        if let Some(address) = ingress {
+        let ingress_ip = *self.ingress_ip();
+        if let Some(address) = ingress_ip
+            && INGRESS_PORTS.contains(&port)
+        {
             return std::net::TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT)
                 .ok();
         }
 
         let count = self.nodes.len();
-        let mut order = (0..count).map(|node| (self.last.load(Ordering::Relaxed) + node) % count);
+        let mut order = (0..count)
+            .map(|node| (self.last_accepting_node.load(Ordering::Relaxed) + node) % count);
         order.find_map(|node| {
             let address = SocketAddr::from((self.nodes[node].underlay(), port));
             let stream = std::net::TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).ok()?;
-            self.last.store(node, Ordering::Relaxed);
+            self.last_accepting_node.store(node, Ordering::Relaxed);
             Some(stream)
         })
     }

@@ -47,7 +47,7 @@ pub(super) async fn run(
     let blocked = responses.iter().any(is_blocked);
     if args.group && !blocked {
         // Each task can migrate individually, but only the scheduler knows whether they can as a
-        // group.
+        // group. Because of `--dry-run`, this request only validates.
         create_group(args, tasks, target, client).await?;
     }
 
@@ -62,7 +62,7 @@ pub(super) async fn run(
         }
         Format::Table | Format::Wide | Format::Name => {
             for response in &responses {
-                show(out, response)?;
+                print_verdict(out, response)?;
             }
         }
     }
@@ -75,7 +75,7 @@ fn is_blocked(response: &PreflightMigrationResponse) -> bool {
 }
 
 /// Prints whether one task can be migrated, with the parameters, the cost and the findings.
-fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Result<()> {
+fn print_verdict(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Result<()> {
     // The target is empty if no node can take the task.
     let to =
         if response.target.is_empty() { String::new() } else { format!(" to {}", response.target) };
@@ -85,9 +85,10 @@ fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Res
         out.line(format_args!("  {}", format_params(params)))?;
     }
 
-    let params = response.params.unwrap_or_default();
-    for line in response.estimate.iter().flat_map(|estimate| costs(estimate, &params)) {
-        out.line(format_args!("  {line}"))?;
+    if let Some(estimate) = &response.estimate {
+        for line in format_costs(estimate, &response.params.unwrap_or_default()) {
+            out.line(format_args!("  {line}"))?;
+        }
     }
 
     let rows = response.findings.iter().map(|finding| {
@@ -102,14 +103,16 @@ fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Res
 }
 
 /// Formats the known parts of a migration's cost estimate, one per line. Zero means unknown.
-fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> {
+fn format_costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> {
     let mut lines = vec![format!(
         "{} with {} of memory, {} of files",
         count(estimate.processes, "process"),
         bytes(estimate.memory_bytes),
         bytes(estimate.files_bytes)
     )];
-    lines.extend(format_engine(estimate.engine(), &estimate.engine_reason));
+    if let Some(engine) = format_engine(estimate.engine(), &estimate.engine_reason) {
+        lines.push(engine);
+    }
 
     if estimate.bandwidth_bytes_per_second > 0 {
         let dirty = match estimate.dirty_bytes_per_second {

@@ -36,12 +36,14 @@ pub(super) async fn start_migrations(
     for (index, task) in tasks.iter().enumerate() {
         match create(args, task, target, client).await {
             Ok(migration) => started.migrations.push(migration),
-            Err(error @ CallError::Refused(_)) if tasks.len() > 1 => started.refuse(task, &error),
+            Err(error @ CallError::Refused(_)) if tasks.len() > 1 => {
+                started.record_refusal(task, &error)
+            }
             Err(error) if started.migrations.is_empty() => return Err(error.into()),
             // No scheduler responded, so the remaining requests would time out too.
             Err(error) => {
                 for task in tasks[index..].iter() {
-                    started.refuse(task, &error);
+                    started.record_refusal(task, &error);
                 }
                 break;
             }
@@ -52,15 +54,24 @@ pub(super) async fn start_migrations(
 }
 
 impl StartedMigrations {
-    fn refuse(&mut self, task: &str, why: &CallError) {
+    fn record_refusal(&mut self, task: &str, why: &CallError) {
         self.refused.push((task.to_owned(), why.to_string()));
     }
 
     /// Warns about the tasks whose migration was rejected, and lists the migrations that started
     /// regardless.
-    pub(super) fn warn(&self, out: &mut Printer) {
+    pub(super) fn warn_about_refusals(&self, out: &mut Printer) {
+        if self.refused.is_empty() {
+            return;
+        }
+
         for (task, why) in &self.refused {
             out.warning(format_args!("cannot migrate {task}: {why}"));
+        }
+
+        if self.migrations.is_empty() {
+            out.note("no migrations were started");
+            return;
         }
 
         let names: Vec<String> = self
@@ -68,18 +79,10 @@ impl StartedMigrations {
             .iter()
             .map(|migration| format!("migration/{}", migration.name()))
             .collect();
-
-        match (self.refused.is_empty(), names.is_empty()) {
-            (true, _) => {}
-            (false, true) => out.note("no migrations were started"),
-            (false, false) => {
-                let names = names.join(", ");
-                out.note(format_args!(
-                    "these migrations were still started: {names}; use `clusterctl cancel` to \
-                     cancel them"
-                ));
-            }
-        }
+        out.note(format_args!(
+            "these migrations were still started: {}; use `clusterctl cancel` to cancel them",
+            names.join(", ")
+        ));
     }
 }
 

@@ -22,7 +22,7 @@ use dray_proto::v1::{
 
 use crate::cluster_status;
 use crate::connection::Connection;
-use crate::joining::{LabelFlags, find_unapproved, wait_until_ready, with_token};
+use crate::joining::{LabelFlags, find_unapproved, wait_until_ready, with_temporary_token};
 use crate::machine::settings::Settings;
 use crate::machine::setup::POLL_INTERVAL;
 use crate::machine::{InstallFlags, Machine, SshFlags};
@@ -32,7 +32,7 @@ use crate::output::progress::step;
 use crate::render::status::is_ready;
 
 /// Number of machines that become schedulers by default.
-const SCHEDULERS: usize = 3;
+const DEFAULT_SCHEDULER_COUNT: usize = 3;
 /// How long after its first registration a node counts as being added, and so may become a
 /// scheduler by default.
 const NEW_NODE_MS: u64 = 15 * 60_000;
@@ -79,65 +79,37 @@ pub(crate) struct Args {
 /// `--scheduler` is given, if it was one before, or if it is new and the cluster has too few.
 pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<()> {
     let client = &connection.client()?;
-    let status = cluster_status::best_status(client).await?.1;
+    let status = cluster_status::best_status(client).await?;
     ensure!(status.hold.is_none(), "the cluster is on hold; run `clusterctl cluster resume` first");
 
     let machine = Machine::open(Some(&args.machine), &args.ssh).await?;
-    machine.check_cluster(Some(&status.cluster_id))?;
+    machine.check_in_no_cluster_except(Some(&status.cluster_id))?;
     if let Some(name) = &args.settings.name {
         check_volumes(name.as_str(), &machine, client).await?;
     }
 
-    machine.prepare(&args.install, out).await?;
+    machine.install_and_check(&args.install, out).await?;
 
     // Joining may change an existing node's address, and its scheduler is found by the old one.
     let nodes_before = client.list::<Node>(&Selection::default()).await?;
-    let token_request =
-        args.labels.request(JoinTokenKind::Node, args.settings.name.as_ref().map(NodeName::as_str));
-    let name = step(
-        out,
-        format!("joining {machine}"),
-        join(&args.settings, &machine, token_request, client),
-    )
-    .await?;
-    let node =
-        step(out, format!("waiting for node/{name}"), wait_until_ready(&name, client)).await?;
-    out.line(format_args!("node/{name} is ready at {}", node.underlay_ip))?;
-
-    let labels = &node.metadata().labels;
-    if args.labels.labels.iter().any(|(key, value)| labels.get(key) != Some(value)) {
-        out.warning(format_args!(
-            "--label applies only to a new node; use `clusterctl label node {name}`"
-        ));
-    }
-
+    let node = add_node(args, &machine, client, out).await?;
     if args.no_scheduler {
         return Ok(());
     }
 
-    let former_scheduler = nodes_before
-        .iter()
-        .find(|old| old.name() == name)
-        .and_then(|old| scheduler_at(&status, old));
+    let node_before = nodes_before.iter().find(|old| old.name() == node.name());
+    let former_scheduler = node_before.and_then(|old| scheduler_at(&status, old));
+    let former_id = former_scheduler.map(|scheduler| scheduler.id);
 
     // A node that an interrupted command has just added is still new when that is repeated.
     let is_new = unix_ms().saturating_sub(node.metadata().created_at.ms()) < NEW_NODE_MS;
-    if args.scheduler
-        || former_scheduler.is_some()
-        || (is_new && status.schedulers.len() < SCHEDULERS)
-    {
-        add_scheduler(
-            args,
-            (&machine, &node),
-            former_scheduler.map(|scheduler| scheduler.id),
-            connection,
-            out,
-        )
-        .await?;
-    } else if status.schedulers.len() < SCHEDULERS {
+    let has_too_few_schedulers = status.schedulers.len() < DEFAULT_SCHEDULER_COUNT;
+    if args.scheduler || former_id.is_some() || (is_new && has_too_few_schedulers) {
+        add_scheduler(args, &machine, &node, former_id, connection, out).await?;
+    } else if has_too_few_schedulers {
         out.note(format_args!(
-            "The cluster has fewer than {SCHEDULERS} schedulers; --scheduler adds one on this \
-             machine"
+            "The cluster has fewer than {DEFAULT_SCHEDULER_COUNT} schedulers; --scheduler adds \
+             one on this machine"
         ));
     }
 
@@ -159,8 +131,34 @@ async fn check_volumes(name: &str, machine: &Machine, client: &Client) -> Result
     Ok(())
 }
 
-/// Returns the node's name.
-async fn join(
+/// Joins a machine as a node, and returns the node once it is ready.
+async fn add_node(
+    args: &Args,
+    machine: &Machine,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<Node> {
+    let wanted_name = args.settings.name.as_ref().map(NodeName::as_str);
+    let token_request = args.labels.token_request(JoinTokenKind::Node, wanted_name);
+    let joining = run_remote_join(&args.settings, machine, token_request, client);
+    let name = step(out, format!("joining {machine}"), joining).await?;
+
+    let waiting = wait_until_ready(&name, client);
+    let node = step(out, format!("waiting for node/{name}"), waiting).await?;
+    out.line(format_args!("node/{name} is ready at {}", node.underlay_ip))?;
+
+    let actual_labels = &node.metadata().labels;
+    if args.labels.labels.iter().any(|(key, value)| actual_labels.get(key) != Some(value)) {
+        out.warning(format_args!(
+            "--label applies only to a new node; use `clusterctl label node {name}`"
+        ));
+    }
+
+    Ok(node)
+}
+
+/// Runs `clusterctl join` on the machine, with a new token. Returns the node's name.
+async fn run_remote_join(
     settings: &Settings,
     machine: &Machine,
     token: CreateJoinTokenRequest,
@@ -172,21 +170,21 @@ async fn join(
     let join = async |token: String| {
         tokio::select! {
             output = machine.clusterctl(&command, &token) => output.map(drop),
-            Err(error) = approve_address(machine.node_name(), settings.address, client) =>
+            Err(error) = approve_new_address(machine.node_name(), settings.address, client) =>
                 Err(error),
         }
     };
-    with_token(client, token, join).await
+    with_temporary_token(client, token, join).await
 }
 
 /// Approves the new `address` of the existing node `name`, and does nothing unless both are given.
 /// Waits until the node claims that address and nothing else, which may be never.
-async fn approve_address(
+async fn approve_new_address(
     name: Option<&str>,
     address: Option<Ipv4Addr>,
     client: &Client,
 ) -> Result<()> {
-    let Some((name, address)) = name.zip(address) else { return Ok(()) };
+    let (Some(name), Some(address)) = (name, address) else { return Ok(()) };
     let claims = loop {
         match find_unapproved(name, client).await? {
             Some(node) if claims_only_address(&node, address) => break node.claims,
@@ -196,20 +194,20 @@ async fn approve_address(
 
     // A clone of the node's machine would claim a new address too. The original would then stay
     // ready at the old one, whereas a machine that has really moved goes silent there.
-    let silence = client.wait(name, |node: Option<&Node>| {
+    let until_not_ready = client.wait(name, |node: Option<&Node>| {
         if node.is_some_and(is_ready) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    let Ok(watched) = tokio::time::timeout(SILENCE_TIMEOUT, silence).await else {
-        bail!(
+    match tokio::time::timeout(SILENCE_TIMEOUT, until_not_ready).await {
+        Ok(result) => result?,
+        Err(_elapsed) => bail!(
             "node/{name} still runs at its old address; if this machine is a clone, run \
              `clusterctl leave` on it first"
-        );
-    };
-    watched?;
+        ),
+    }
 
-    super::approve(client, ApproveNodeRequest { name: name.into(), claims, validate_only: false })
-        .await
-        .map(drop)
+    let request = ApproveNodeRequest { name: name.into(), claims, validate_only: false };
+    super::request_approval(client, request).await?;
+    Ok(())
 }
 
 fn claims_only_address(node: &UnapprovedNode, address: Ipv4Addr) -> bool {
@@ -222,25 +220,29 @@ fn claims_only_address(node: &UnapprovedNode, address: Ipv4Addr) -> bool {
 /// scheduler that the cluster has at the node's last address.
 async fn add_scheduler(
     args: &Args,
-    (machine, node): (&Machine, &Node),
+    machine: &Machine,
+    node: &Node,
     former_id: Option<u64>,
     connection: &Connection,
     out: &mut Printer,
 ) -> Result<()> {
     let client = &connection.client()?;
     let id_on_machine = machine.scheduler_id();
-    let status = cluster_status::best_status(client).await?.1;
+    let status = cluster_status::best_status(client).await?;
     let former = status.schedulers.iter().find(|scheduler| Some(scheduler.id) == former_id);
 
     // There is nothing to add if the former scheduler has this cluster's data, and votes.
-    if let Some(member) =
-        former.filter(|scheduler| scheduler.cluster_id == status.cluster_id && !scheduler.learner)
+    if let Some(member) = former
+        && member.cluster_id == status.cluster_id
+        && !member.learner
     {
         out.line(format_args!("scheduler/{} is ready at {}", member.id, member.address))?;
         return membership::update_contexts(&status, connection, out);
     }
 
-    if let Some(id) = id_on_machine.filter(|id| status.removed_schedulers.contains(id)) {
+    if let Some(id) = id_on_machine
+        && status.removed_schedulers.contains(&id)
+    {
         bail!(
             "{machine} has the data of scheduler {id}, which was removed; to make it a scheduler \
              again, run `clusterctl leave --only scheduler --yes` on it, and repeat this command"
@@ -251,25 +253,31 @@ async fn add_scheduler(
     if id_on_machine.is_none()
         && let Some(gone) = former
     {
-        membership::remove(gone.id, false, connection, out).await?;
+        let dry_run = false;
+        membership::remove_scheduler(gone.id, dry_run, connection, out).await?;
     }
 
-    let token_request = args.labels.request(JoinTokenKind::Scheduler, Some(node.name()));
-    step(
-        out,
-        format!("starting a scheduler on {machine}"),
-        join(&args.settings, machine, token_request, client),
-    )
-    .await?;
+    let token_request = args.labels.token_request(JoinTokenKind::Scheduler, Some(node.name()));
+    let joining = run_remote_join(&args.settings, machine, token_request, client);
+    step(out, format!("starting a scheduler on {machine}"), joining).await?;
 
-    let status = cluster_status::best_status(client).await?.1;
+    let added_id = find_added_scheduler(node, id_on_machine, client).await?;
+    membership::finish_adding(added_id, connection, out).await
+}
 
-    // The scheduler may be listed at another address than the node. Its ID then identifies it.
+/// Returns the ID of the scheduler that has just joined on a node's machine. If it is listed at
+/// another address than the node, the ID in the machine's configuration identifies it.
+async fn find_added_scheduler(
+    node: &Node,
+    id_on_machine: Option<u64>,
+    client: &Client,
+) -> Result<u64> {
+    let status = cluster_status::best_status(client).await?;
     let added = scheduler_at(&status, node)
         .or_else(|| status.schedulers.iter().find(|scheduler| Some(scheduler.id) == id_on_machine));
     let added =
         added.with_context(|| format!("no scheduler is at the address of node/{}", node.name()))?;
-    membership::finish_adding(added.id, connection, out).await
+    Ok(added.id)
 }
 
 /// Returns the newest scheduler on a node's machine.

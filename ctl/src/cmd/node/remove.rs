@@ -9,7 +9,7 @@ use dray_api::Object as _;
 use dray_client::{Client, Selection, request_id};
 use dray_proto::status::Reason;
 use dray_proto::v1::node_service_client::NodeServiceClient;
-use dray_proto::v1::{Checkpoint, DeleteNodeRequest, Image, Node, Volume};
+use dray_proto::v1::{Checkpoint, Cluster, DeleteNodeRequest, Image, Node, Volume};
 
 use super::add::scheduler_at;
 use crate::cluster_status;
@@ -58,83 +58,114 @@ pub(crate) struct Args {
 /// `--force`, stops before any task or data would be lost.
 pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<()> {
     let client = &connection.client()?;
-    let status = cluster_status::best_status(client).await?.1;
+    let status = cluster_status::best_status(client).await?;
     let name = &args.node;
 
-    // The node may be gone already, if an earlier attempt stopped before erasing the machine. With
-    // `--no-ssh` there is no machine to erase, so an unknown node is an error.
-    let node =
-        if args.no_ssh { Some(client.get(name).await?) } else { client.find::<Node>(name).await? };
-
+    let node: Option<Node> = if args.no_ssh {
+        Some(client.get(name).await?)
+    } else {
+        // The node may be gone already, if an earlier attempt stopped before erasing the machine.
+        client.find(name).await?
+    };
     let machine = if args.no_ssh {
         None
     } else {
-        Some(open(args, name, node.as_ref(), &status.cluster_id).await?)
+        Some(open_machine(args, name, node.as_ref(), &status.cluster_id).await?)
     };
-
-    // A dry run checks that the machine's scheduler can be removed, before anything is changed.
-    let scheduler =
+    let scheduler_id =
         node.as_ref().and_then(|node| scheduler_at(&status, node)).map(|member| member.id);
-    if let Some(id) = scheduler {
-        membership::request_removal(id, true, client).await?;
-    }
 
-    let can_migrate = node.as_ref().is_some_and(is_ready);
-    if !can_migrate
+    // These checks come before anything is changed.
+    if let Some(id) = scheduler_id {
+        let validate_only = true;
+        membership::request_removal(id, validate_only, client).await?;
+    }
+    if let Some(machine) = &machine
         && !args.force
-        && let Some(machine) = &machine
     {
-        ensure!(
-            !machine.has_volumes().await?,
-            "{machine} has volumes that may be newer than any copy; start its agent, so that they \
-             can migrate, or add --force"
-        );
+        check_volumes_can_migrate(machine, node.as_ref()).await?;
     }
 
     if let Some(node) = &node {
-        evacuate(node, args, client, out).await?;
-        if let Some(machine) = &machine {
-            step(out, format!("stopping the node on {machine}"), machine.stop(Role::Node)).await?;
-        }
-        step(out, format!("removing node/{}", node.name()), delete(node.name(), client)).await?;
-        out.line(format_args!("node/{} removed", node.name()))?;
+        remove_node(node, machine.as_ref(), args, client, out).await?;
+    }
+    if let Some(id) = scheduler_id {
+        let dry_run = false;
+        membership::remove_scheduler(id, dry_run, connection, out).await?;
     }
 
-    if let Some(id) = scheduler {
-        membership::remove(id, false, connection, out).await?;
-    }
-
-    match &machine {
-        Some(machine) => {
-            // Erasing would destroy a scheduler that is still a member. It isn't removed
-            // automatically, because a compromised machine could name any scheduler.
-            if let Some(id) = machine.scheduler_id()
-                && Some(id) != scheduler
-                && status.schedulers.iter().any(|member| member.id == id)
-            {
-                bail!(
-                    "{machine} says that it is scheduler {id}; if so, run `clusterctl scheduler \
-                     remove {id}`, and repeat this with --host"
-                );
-            }
-
-            step(out, format!("erasing Dray from {machine}"), erase(machine, args.keep_packages))
-                .await?
-        }
-        None if scheduler.is_some() => {
-            out.note(
-                "The machine has the cluster key. If it may be stolen, run `clusterctl cluster \
-                 rotate-key`",
-            );
-        }
-        None => {}
+    if let Some(machine) = &machine {
+        check_has_no_other_scheduler(machine, scheduler_id, &status)?;
+        let erasing = erase(machine, args.keep_packages);
+        step(out, format!("erasing Dray from {machine}"), erasing).await?;
+    } else if scheduler_id.is_some() {
+        out.note(
+            "The machine has the cluster key. If it may be stolen, run `clusterctl cluster \
+             rotate-key`",
+        );
     }
 
     Ok(())
 }
 
+/// Fails if the machine has volumes, but no ready node that could migrate them.
+async fn check_volumes_can_migrate(machine: &Machine, node: Option<&Node>) -> Result<()> {
+    if node.is_some_and(is_ready) {
+        return Ok(());
+    }
+
+    ensure!(
+        !machine.has_volumes().await?,
+        "{machine} has volumes that may be newer than any copy; start its agent, so that they can \
+         migrate, or add --force"
+    );
+    Ok(())
+}
+
+/// Drains a node, stops it on its machine if that is given, and deletes it from the cluster.
+async fn remove_node(
+    node: &Node,
+    machine: Option<&Machine>,
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<()> {
+    evacuate(node, args, client, out).await?;
+    if let Some(machine) = machine {
+        step(out, format!("stopping the node on {machine}"), machine.stop(Role::Node)).await?;
+    }
+
+    let name = node.name();
+    step(out, format!("removing node/{name}"), delete_and_revoke(name, client)).await?;
+    Ok(out.line(format_args!("node/{name} removed"))?)
+}
+
+/// Fails if erasing the machine would destroy a scheduler that is still a member. That one isn't
+/// removed automatically, because a compromised machine could name any scheduler.
+fn check_has_no_other_scheduler(
+    machine: &Machine,
+    removed_id: Option<u64>,
+    status: &Cluster,
+) -> Result<()> {
+    if let Some(id) = machine.scheduler_id()
+        && Some(id) != removed_id
+        && status.schedulers.iter().any(|member| member.id == id)
+    {
+        bail!(
+            "{machine} says that it is scheduler {id}; if so, run `clusterctl scheduler remove \
+             {id}`, and repeat this with --host"
+        );
+    }
+    Ok(())
+}
+
 /// Opens the node's machine, and checks that it is no other one.
-async fn open(args: &Args, name: &str, node: Option<&Node>, cluster_id: &str) -> Result<Machine> {
+async fn open_machine(
+    args: &Args,
+    name: &str,
+    node: Option<&Node>,
+    cluster_id: &str,
+) -> Result<Machine> {
     let host = args.host.clone().or_else(|| Some(format!("root@{}", node?.underlay_ip)));
     let host = host.with_context(|| {
         format!("node {name} not found; to finish erasing its machine, add --host")
@@ -168,21 +199,25 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
     // A node that is off or not ready can't be drained, so only check, with a dry run, that the
     // cluster would accept its deletion.
     if args.no_ssh || !is_ready(node) {
-        return request_deletion(name, force, true, client).await;
+        let validate_only = true;
+        return request_deletion(name, force, validate_only, client).await;
     }
 
-    let drained = drain::run(name, &drain::DrainOptions::default(), client, out).await?;
+    let drain_exit_code = drain::run(name, &drain::DrainOptions::default(), client, out).await?;
+    if drain_exit_code == ExitCode::from(crate::wait::EXIT_INTERRUPTED) {
+        bail!("interrupted; repeat the command to continue");
+    }
+    if force {
+        return Ok(());
+    }
+
     ensure!(
-        drained != crate::wait::EXIT_INTERRUPTED.into(),
-        "interrupted; repeat the command to continue"
-    );
-    ensure!(
-        force || drained == ExitCode::SUCCESS,
+        drain_exit_code == ExitCode::SUCCESS,
         "node/{name} wasn't removed; --force stops its remaining tasks"
     );
 
     // A drain moves only tasks, so the node may still have the last copy of some data.
-    let would_lose = if force { Vec::new() } else { only_on(name, client).await? };
+    let would_lose = data_only_on(name, client).await?;
     ensure!(
         would_lose.is_empty(),
         "node/{name} wasn't removed, because no other ready node has {}; move volumes with \
@@ -194,7 +229,7 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
 }
 
 /// Returns the volumes, checkpoints and images that the cluster would lose with a node.
-async fn only_on(name: &str, client: &Client) -> Result<Vec<String>> {
+async fn data_only_on(name: &str, client: &Client) -> Result<Vec<String>> {
     let everything = &Selection::default();
     let nodes = client.list::<Node>(everything).await?;
     let ready: Vec<&str> =
@@ -226,8 +261,12 @@ fn is_last_holder(node: &str, holders: &[String], ready: &[&str]) -> bool {
         && holders.iter().all(|one| one == node || !ready.contains(&&**one))
 }
 
-async fn delete(name: &str, client: &Client) -> Result<()> {
-    request_deletion(name, true, false, client).await?;
+/// Deletes a node by force, revokes its key, and waits until it is gone.
+async fn delete_and_revoke(name: &str, client: &Client) -> Result<()> {
+    let force = true;
+    let validate_only = false;
+    request_deletion(name, force, validate_only, client).await?;
+
     match super::revoke(client, name).await {
         // The key is already revoked.
         Err(error)

@@ -80,17 +80,19 @@ pub(super) async fn run(
         ..Default::default()
     };
 
-    // If no flag changes anything, there is no request, and the settings are only read.
-    let request = (change != ConfigureBalancerRequest::default())
-        .then(|| ConfigureBalancerRequest { request_id: request_id(), ..change });
-
-    let call = async |channel| match &request {
-        Some(request) => {
+    let changes_nothing = change == ConfigureBalancerRequest::default();
+    let settings = if changes_nothing {
+        let get = async |channel| {
+            BalancerServiceClient::new(channel).get_balancer(GetBalancerRequest {}).await
+        };
+        client.call(get).await?
+    } else {
+        let request = ConfigureBalancerRequest { request_id: request_id(), ..change };
+        let configure = async |channel| {
             BalancerServiceClient::new(channel).configure_balancer(request.clone()).await
-        }
-        None => BalancerServiceClient::new(channel).get_balancer(GetBalancerRequest {}).await,
+        };
+        client.call(configure).await?
     };
-    let settings = client.call(call).await?;
 
     match args.output {
         ReportFormat::Table => {

@@ -31,6 +31,7 @@ pub(super) fn parse_mount(text: &str) -> Result<Mount, String> {
     if source.starts_with('/') {
         return Ok(Mount::HostPath(HostPath { path: source.into(), mount_path, read_only }));
     }
+    // Absolute paths have returned above, so this is a relative one.
     if mount.is_bind() || source.contains('/') {
         return Err(
             "a directory is on the node, and needs an absolute path; to copy local files, \

@@ -36,14 +36,15 @@ pub(super) struct Args {
 }
 
 impl Args {
+    /// Reads the keys and values from all sources that the flags name.
     pub(super) fn read(&self) -> Result<SecretEntries> {
         let mut pairs = Vec::new();
         for argument in &self.from_file {
-            pairs.extend(files(argument)?);
+            pairs.extend(read_files(argument)?);
         }
 
         for path in &self.from_env_file {
-            let entries = env_entries(&file(path)?);
+            let entries = env_entries(&read_file(path)?);
             pairs.extend(entries.with_context(|| format!("failed to read {}", path.display()))?);
         }
 
@@ -54,27 +55,26 @@ impl Args {
         }
 
         if let Some(key) = &self.from_stdin {
-            pairs.push((
-                key.clone(),
-                read_stdin(key).context("failed to read the value from stdin")?,
-            ));
+            let value = read_stdin(key).context("failed to read the value from stdin")?;
+            pairs.push((key.clone(), value));
         }
 
         let mut entries = SecretEntries::new();
         for (key, value) in pairs {
             ensure!(
-                entries.insert(key.clone(), value).is_none(),
+                !entries.contains_key(&key),
                 "duplicate key {key:?}; specify each key only once"
             );
+            entries.insert(key, value);
         }
 
         Ok(entries)
     }
 }
 
-fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
+fn read_files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
     match argument.split_once('=') {
-        Some((key, path)) => Ok(vec![(key.into(), file(path.as_ref())?)]),
+        Some((key, path)) => Ok(vec![(key.into(), read_file(path.as_ref())?)]),
         None if Path::new(argument).is_dir() => {
             let entries = fs::read_dir(argument)
                 .with_context(|| format!("failed to read directory {argument}"))?;
@@ -87,7 +87,7 @@ fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
 /// Reads a file, and returns its name as the key.
 fn named_file(path: &Path) -> Result<(String, Vec<u8>)> {
     let key = path.file_name().unwrap_or_default().to_string_lossy().into();
-    Ok((key, file(path)?))
+    Ok((key, read_file(path)?))
 }
 
 fn env_entries(bytes: &[u8]) -> Result<Vec<(String, Vec<u8>)>> {
@@ -106,7 +106,7 @@ fn env_entries(bytes: &[u8]) -> Result<Vec<(String, Vec<u8>)>> {
     Ok(entries)
 }
 
-fn file(path: &Path) -> Result<Vec<u8>> {
+fn read_file(path: &Path) -> Result<Vec<u8>> {
     File::open(path)
         .map_err(Into::into)
         .and_then(read_limited)
@@ -139,20 +139,21 @@ fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
     let original = tcgetattr(stdin())?;
     let mut no_echo = original.clone();
     no_echo.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
+    // Without ISIG, Ctrl-C raises no signal. VEOL makes it an additional end-of-line character.
     no_echo.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
     tcsetattr(stdin(), SetArg::TCSANOW, &no_echo)?;
     eprint!("{prompt}: ");
 
-    let mut line = vec![0; MAX_TTY_LINE_BYTES];
-
     // Errors are returned only after the terminal is restored. Unread input means that several
     // lines were pasted.
+    let mut line = vec![0; MAX_TTY_LINE_BYTES];
     let length = stdin().read(&mut line);
     let unread_bytes = rustix::io::ioctl_fionread(stdin());
 
     // TCSAFLUSH discards any further pasted lines, so that they don't reach the shell.
     tcsetattr(stdin(), SetArg::TCSAFLUSH, &original)?;
     eprintln!();
+
     line.truncate(length?);
     ensure!(line.last() != Some(&CTRL_C), "interrupted");
     ensure!(

@@ -4,6 +4,7 @@ use dray_client::{Client, RetryPolicy};
 use dray_proto::v1::{FileChange, ListFileChangesRequest};
 use serde_json::json;
 
+use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::stream::container::{ContainerArgs, ReportFormat, containers, next};
@@ -31,7 +32,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     let wanted = args.container.resolve(client).await?;
     let request = ListFileChangesRequest { task: wanted.task, container: wanted.container };
     let call = async |channel| containers(channel).list_file_changes(request.clone()).await;
-    let mut changes = client.call_with(RetryPolicy::FailFast, None, call).await?;
+    let mut changes = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, call).await?;
 
     let mut items = Vec::new();
     while let Some(change) = next(&mut changes).await? {
@@ -43,7 +44,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 
         match args.output {
             ReportFormat::Table => {
-                out.line(format_args!("{letter} {}", printable(&change.path, "")))?
+                out.line(format_args!("{letter} {}", printable(&change.path)))?
             }
             ReportFormat::Json => items.push(json!({ "change": word, "path": change.path })),
         }

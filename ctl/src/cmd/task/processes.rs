@@ -47,27 +47,14 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 }
 
 fn row(process: ContainerProcess) -> Vec<String> {
-    let ContainerProcess {
-        pid,
-        parent_pid,
-        uid,
-        state,
-        threads,
-        cpu_time,
-        resident_bytes,
-        command,
-        ..
-    } = process;
-    let [pid, parent, uid] = [pid, parent_pid, uid].map(|id| id.to_string());
-
     vec![
-        pid,
-        parent,
-        uid,
-        state,
-        threads.to_string(),
-        span(cpu_time.ms()),
-        bytes(resident_bytes),
-        command,
+        process.pid.to_string(),
+        process.parent_pid.to_string(),
+        process.uid.to_string(),
+        process.state,
+        process.threads.to_string(),
+        span(process.cpu_time.ms()),
+        bytes(process.resident_bytes),
+        process.command,
     ]
 }

@@ -103,14 +103,18 @@ pub(super) async fn run(
         request.names.push(TaskOrWorkload::parse(name)?.name().into());
     }
 
+    // Rates need two samples, so the first is only a baseline, even without `--watch`.
     let sample = async |channel| containers(channel).list_container_stats(request.clone()).await;
     let mut previous = client.call(sample).await?;
     loop {
         tokio::time::sleep(STATS_INTERVAL).await;
         let current = client.call(sample).await?;
-        let mut views = views(&previous.items, &current.items);
+
+        let mut views = views_between(&previous.items, &current.items);
         // Tasks that the user has named are shown whatever their namespace.
-        views.retain(|view| !args.names.is_empty() || scope.contains(view.task));
+        if args.names.is_empty() {
+            views.retain(|view| scope.contains(view.task));
+        }
         show(args, &views, scope, out)?;
         for warning in current.warnings.iter() {
             out.warning(format_args!("statistics are missing for some tasks: {warning}"))
@@ -147,7 +151,7 @@ fn show(
     )?)
 }
 
-fn views<'a>(
+fn views_between<'a>(
     before: &'a [ContainerStats],
     now: &'a [ContainerStats],
 ) -> Vec<ContainerStatsView<'a>> {
@@ -249,7 +253,7 @@ mod tests {
             (sample("a", 1_000, 500_000), None),
             (sample("b", 3_000, 3_500_000), None),
         ] {
-            assert_eq!(views(&before, &now)[0].cpu_percent, percent, "{now:?}");
+            assert_eq!(views_between(&before, &now)[0].cpu_percent, percent, "{now:?}");
         }
     }
 }

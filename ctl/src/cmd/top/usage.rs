@@ -48,10 +48,15 @@ pub(super) async fn tasks(
         object::get(client, ObjectKind::Workload, name).await?;
     }
 
-    let mut usage = fetch_task_usage(client, workload.unwrap_or_default(), None).await?;
+    // Without a workload's name, this fetches the tasks of all workloads.
+    let node_filter = None;
+    let mut usage = fetch_task_usage(client, workload.unwrap_or_default(), node_filter).await?;
 
     // A workload that the user has named is shown whatever its namespace.
-    usage.retain(|task| workload.is_some() || scope.contains(&task.task));
+    if workload.is_none() {
+        usage.retain(|task| scope.contains(&task.task));
+    }
+
     match output {
         ReportFormat::Table if usage.is_empty() => {
             out.note("no task metrics available yet; they appear a few seconds after a task starts")

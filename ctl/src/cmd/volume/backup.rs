@@ -17,6 +17,7 @@ use dray_proto::v1::{
 };
 
 use super::file::print_imported;
+use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::error::bail_usage;
 use crate::object::Object;
 use crate::output::progress::Spinner;
@@ -131,9 +132,9 @@ pub(super) async fn backup(
     }
 
     if !args.output.is_human_readable() {
-        out.objects(&[Object::BackupSchedule(schedule)], style(args.output), true)?;
+        out.objects(&[Object::BackupSchedule(schedule)], style(args.output))?;
     } else if args.wait.is_enabled() {
-        for status in tasks(&schedule).filter(|status| status.last_success_at.is_some()) {
+        for status in task_backups(&schedule).filter(|status| status.last_success_at.is_some()) {
             out.line(format_args!("task/{} backed up", status.task))?;
         }
     } else {
@@ -164,15 +165,18 @@ async fn wait_for_run(
             Verdict::Pending(pending_reason) => pending_reason,
         };
 
-        let running = tasks(schedule).find(|status| status.read_bytes > 0);
-        let progress = running
-            .map(|status| format!("backing up {}: {} read", status.task, bytes(status.read_bytes)));
-        spinner.set_message(out, progress.unwrap_or(pending_reason));
+        let message = match task_backups(schedule).find(|backup| backup.read_bytes > 0) {
+            Some(running) => {
+                format!("backing up {}: {} read", running.task, bytes(running.read_bytes))
+            }
+            None => pending_reason,
+        };
+        spinner.set_message(out, message);
         schedules.changed().await?;
     }
 }
 
-fn tasks(schedule: &BackupSchedule) -> impl Iterator<Item = &TaskBackup> {
+fn task_backups(schedule: &BackupSchedule) -> impl Iterator<Item = &TaskBackup> {
     schedule.status.iter().flat_map(|status| &status.tasks)
 }
 
@@ -217,7 +221,7 @@ async fn fetch_backups(client: &Client, name: &str) -> anyhow::Result<ListVolume
         let fetch = async |channel| {
             BackupScheduleServiceClient::new(channel).list_volume_backups(request.clone()).await
         };
-        let mut page = client.call_with(RetryPolicy::FailFast, None, fetch).await?;
+        let mut page = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, fetch).await?;
         items.append(&mut page.items);
         if page.next_page_token.is_empty() {
             return Ok(ListVolumeBackupsResponse { items, ..page });
@@ -247,19 +251,7 @@ pub(super) async fn restore(
     current_namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let source_namespace = namespace::of(&args.name);
-
-    // Without `--as`, the volumes go back to the backup's namespace. A user who has selected
-    // another namespace probably expects them there.
-    if args.restore_as.is_none()
-        && ![source_namespace, namespace::DEFAULT].contains(&current_namespace)
-    {
-        let short = namespace::short(&args.name);
-        bail_usage!(
-            "the backup is from the namespace {source_namespace}; add `--as {short}` to restore \
-             it into {current_namespace}, or use `-n {source_namespace}`"
-        );
-    }
+    check_target_namespace(args, current_namespace)?;
 
     let request = RestoreVolumeRequest {
         name: args.name.clone(),
@@ -282,7 +274,7 @@ pub(super) async fn restore(
         Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(&result)))?,
         Format::Name => {
             let volumes: Vec<_> = result.items.into_iter().map(Object::Volume).collect();
-            out.objects(&volumes, style(Format::Name), false)?;
+            out.object_list(&volumes, style(Format::Name))?;
         }
         Format::Table | Format::Wide => {
             let requested = args.restore_as.as_ref().unwrap_or(&args.name);
@@ -291,6 +283,22 @@ pub(super) async fn restore(
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Without `--as`, the volumes go back to the backup's namespace. Refuses that if the user has
+/// selected another namespace, and so probably expects them there.
+fn check_target_namespace(args: &RestoreArgs, current_namespace: &str) -> anyhow::Result<()> {
+    let source_namespace = namespace::of(&args.name);
+    let has_selected_other =
+        current_namespace != source_namespace && current_namespace != namespace::DEFAULT;
+    if has_selected_other && args.restore_as.is_none() {
+        let short = namespace::short(&args.name);
+        bail_usage!(
+            "the backup is from the namespace {source_namespace}; add `--as {short}` to restore \
+             it into {current_namespace}, or use `-n {source_namespace}`"
+        );
+    }
+    Ok(())
 }
 
 /// Shows a restore's progress, and returns its backup and its volumes. If the scheduler fails, the
@@ -305,7 +313,7 @@ async fn follow_restore(
     let mut spinner = Spinner::new(out);
     let mut backup = None;
     let mut attempts = 1;
-    let mut responses = client.call_with(RetryPolicy::FailFast, None, &start).await?;
+    let mut responses = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, &start).await?;
 
     loop {
         let response = match responses.message().await {
@@ -313,7 +321,8 @@ async fn follow_restore(
             Err(status) if Client::is_retryable(&status) && attempts < RESTORE_ATTEMPTS_MAX => {
                 spinner.print_above(out, "the restore was interrupted; starting over");
                 attempts += 1;
-                responses = client.call_with(RetryPolicy::UntilTimeout, None, &start).await?;
+                responses =
+                    client.call_with(RetryPolicy::UntilTimeout, NO_ATTEMPT_TIMEOUT, &start).await?;
                 continue;
             }
             Err(status) => return Err(CallError::from(status).into()),

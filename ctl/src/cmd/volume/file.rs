@@ -15,6 +15,7 @@ use futures::stream::{self, Stream};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::output::Printer;
 use crate::output::progress::TransferProgress;
 use crate::output::text::bytes;
@@ -37,10 +38,11 @@ pub(super) async fn export(
             !std::io::stdout().is_terminal(),
             "refusing to write a volume to a terminal; use -o FILE or redirect the output"
         );
-        receive(client, name, &mut dup_as_file(&std::io::stdout())?, out).await?;
+        download_volume(client, name, &mut dup_as_file(&std::io::stdout())?, out).await?;
         return Ok(());
     };
-    let saved = download::to_file(path, async |file| receive(client, name, file, out).await);
+    let saved =
+        download::to_file(path, async |file| download_volume(client, name, file, out).await);
     let size = unless_interrupted(saved).await?.context("interrupted; no file was written")?;
     Ok(out.line(format_args!("volume/{name} exported: {}, {}", path.display(), bytes(size)))?)
 }
@@ -64,7 +66,7 @@ pub(super) async fn import(
         }
         None => dup_as_file(&std::io::stdin())?,
     };
-    print_imported(name, &send(client, name, from).await?, namespace, out)
+    print_imported(name, &upload_volume(client, name, from).await?, namespace, out)
 }
 
 /// Prints the names of the imported volumes, and how to attach them if the requested name was
@@ -81,28 +83,33 @@ pub(super) fn print_imported(
 
     // If a name was taken, all volumes got the same numeric suffix, so checking the first is
     // enough.
-    let renamed = volumes.first().map(Volume::name).filter(|name| *name != requested);
-    // Split off that suffix, as in `db-0.shop/data.1`. A dot before the slash is no suffix: it
-    // starts the namespace.
-    let unsuffixed =
-        renamed.and_then(|name| name.rsplit_once('.')).filter(|(wanted, _)| wanted.contains('/'));
-    if let Some((name, (wanted, _))) = renamed.zip(unsuffixed) {
-        let [name, wanted] =
-            [name, wanted].map(|name| dray_model::namespace::absolute(name, namespace));
+    if let Some(actual) = volumes.first().map(Volume::name)
+        && actual != requested
+        && let Some(wanted) = without_numeric_suffix(actual)
+    {
+        let actual = dray_model::namespace::absolute(actual, namespace);
+        let wanted = dray_model::namespace::absolute(wanted, namespace);
         let attach_note =
             if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
             "the name {wanted} was not available; to use the new volume, scale the workload to 0 \
-             and run `clusterctl volume attach {name} {wanted}`{attach_note}"
+             and run `clusterctl volume attach {actual} {wanted}`{attach_note}"
         ));
     }
 
     Ok(())
 }
 
+/// Returns `db-0.shop/data` for `db-0.shop/data.1`, and `None` for a name without such a suffix. A
+/// dot before the slash starts no suffix, but the namespace.
+fn without_numeric_suffix(volume: &str) -> Option<&str> {
+    let (stem, _suffix) = volume.rsplit_once('.')?;
+    stem.contains('/').then_some(stem)
+}
+
 /// Downloads a snapshot of a volume, or of all volumes of a task, into `to`. Returns its size in
 /// bytes.
-async fn receive(
+async fn download_volume(
     client: &Client,
     name: &str,
     to: &mut (impl AsyncWrite + Unpin),
@@ -113,7 +120,7 @@ async fn receive(
             .export_volume(ExportVolumeRequest { name: name.to_owned() })
             .await
     };
-    let mut chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
+    let mut chunks = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, open).await?;
     let mut progress = TransferProgress::new(out);
 
     while let Some(chunk) =
@@ -134,7 +141,7 @@ type TakeOnce<R> = Arc<Mutex<Option<R>>>;
 
 /// Uploads data in the format of `volume export`, read from `from`, and returns the volumes created
 /// from it.
-async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
+async fn upload_volume<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
 where
     R: AsyncRead + Unpin + Send + 'static,
 {
@@ -147,17 +154,17 @@ where
         }
 
         VolumeServiceClient::new(channel)
-            .import_volume(messages(name.to_owned(), Arc::clone(&from)))
+            .import_volume(import_requests(name.to_owned(), Arc::clone(&from)))
             .await
     };
-    let sent = client.call_with(RetryPolicy::FailFast, None, send).await;
+    let sent = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, send).await;
     Ok(sent.with_context(|| format!("failed to import {name}"))?.items)
 }
 
 /// Builds the gRPC request stream that imports a volume: the name, followed by the data. A read
 /// error truncates the stream, which the receiving node detects. The input is taken only when the
 /// first chunk is needed, so an attempt that fails before that can be retried.
-fn messages<R>(
+fn import_requests<R>(
     name: String,
     from: TakeOnce<R>,
 ) -> impl Stream<Item = ImportVolumeRequest> + Send + 'static
@@ -165,19 +172,22 @@ where
     R: AsyncRead + Unpin + Send + 'static,
 {
     let request = |message| ImportVolumeRequest { message: Some(message) };
-    let content = stream::unfold(None, move |reader: Option<R>| {
+    let start = stream::iter([request(Message::Start(ImportVolumeStart { name }))]);
+
+    // The stream's state is the reader, which is `None` until the first chunk takes it from `from`.
+    let chunks = stream::unfold(None, move |reader: Option<R>| {
         let taken = reader.or_else(|| from.lock().unwrap_or_else(PoisonError::into_inner).take());
         async move {
             let mut reader = taken?;
             let mut chunk = vec![0; CHUNK_BYTES];
-            let count = reader.read(&mut chunk).await.ok().filter(|count| *count > 0)?;
+            let count = match reader.read(&mut chunk).await {
+                Ok(0) | Err(_) => return None,
+                Ok(count) => count,
+            };
             chunk.truncate(count);
             Some((request(Message::Chunk(chunk.into())), Some(reader)))
         }
     });
 
-    stream::StreamExt::chain(
-        stream::iter([request(Message::Start(ImportVolumeStart { name }))]),
-        content,
-    )
+    stream::StreamExt::chain(start, chunks)
 }

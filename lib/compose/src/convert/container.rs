@@ -304,28 +304,24 @@ fn health_command(test: &Node) -> Result<Option<Node>> {
 /// Converts a Compose `healthcheck` to a probe that runs `command`. As in Docker, a duration or a
 /// retry count of zero stands for the default.
 fn probe(check: &Node, command: Node) -> Result<Node> {
-    let duration_at =
-        |key| Ok(check.find(key).map(units::duration).transpose()?.filter(|time| !time.is_zero()));
-    let interval = duration_at("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
-    let timeout = duration_at("timeout")?;
+    let nonzero_duration = |key: &str| -> Result<Option<Duration>> {
+        let duration = check.find(key).map(units::duration).transpose()?;
+        Ok(duration.filter(|duration| !duration.is_zero()))
+    };
+    let interval = nonzero_duration("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
+    let timeout = nonzero_duration("timeout")?;
+    let start_period = nonzero_duration("start_period")?.unwrap_or_default().max(START_PERIOD_MIN);
 
-    // A probe's timeout can't exceed its interval, so raise the interval rather than shorten the
-    // configured timeout.
-    let probe_interval = interval.max(timeout.unwrap_or_default());
+    // A probe's timeout can't exceed its interval. A configured timeout raises the interval, while
+    // the default one is shortened.
+    let interval = interval.max(timeout.unwrap_or_default());
+    let timeout = timeout.unwrap_or(DEFAULT_HEALTH_INTERVAL).min(interval);
+
     let mut probe = check.with_keys(&[]);
     probe.set("exec.command", command);
-    probe.set("interval", units::with_time(check, probe_interval));
-    probe.set(
-        "timeout",
-        units::with_time(check, timeout.unwrap_or(DEFAULT_HEALTH_INTERVAL).min(probe_interval)),
-    );
-    probe.set(
-        "startPeriod",
-        units::with_time(
-            check,
-            duration_at("start_period")?.unwrap_or_default().max(START_PERIOD_MIN),
-        ),
-    );
+    probe.set("interval", units::with_time(check, interval));
+    probe.set("timeout", units::with_time(check, timeout));
+    probe.set("startPeriod", units::with_time(check, start_period));
 
     if let Some(retries @ 1..) = check.find("retries").map(Node::number).transpose()? {
         probe.set("failureThreshold", check.with_plain(retries.min(FAILURE_THRESHOLD_MAX)));

@@ -18,22 +18,26 @@ const ALL_AT_ONCE: u64 = 10_000;
 fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let node = service.node;
     let modes = [("replicated", "service"), ("global", "daemon"), ("replicated-job", "job")];
-    let kind = match node.find("deploy.mode").map_or(Ok("service"), |mode| choice(mode, &modes))? {
-        "daemon" if service.runs_to_completion => {
-            return Err(node.diagnostic(
-                "not supported: another service waits for this global service to complete",
-            ));
-        }
-        _ if service.runs_to_completion => "job",
-        kind => kind,
+    let declared = match node.find("deploy.mode") {
+        Some(mode) => choice(mode, &modes)?,
+        None => "service",
     };
+    if declared == "daemon" && service.runs_to_completion {
+        return Err(node.diagnostic(
+            "not supported: another service waits for this global service to complete",
+        ));
+    }
+
+    let kind = if service.runs_to_completion { "job" } else { declared };
     spec.set("type", node.with_text(kind));
 
     if let Some(replicas) = node.find("deploy.replicas").or(node.find("scale")) {
-        for field in
-            if kind == "job" { &["job.completions", "job.parallelism"][..] } else { &["replicas"] }
-        {
-            spec.set(field, units::number(replicas)?);
+        let count = units::number(replicas)?;
+        if kind == "job" {
+            spec.set("job.completions", count.clone());
+            spec.set("job.parallelism", count);
+        } else {
+            spec.set("replicas", count);
         }
     }
 
@@ -43,27 +47,27 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
 /// Converts `deploy.update_config` to the workload's update policy.
 fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let Some(config) = service.node.find("deploy.update_config") else { return Ok(()) };
-    // Dray has one waiting time, `minReady`, where Compose has two.
+    // Dray has one waiting time, `minReady`, where Compose has two. The longer one applies.
     let times = ["delay", "monitor"].into_iter().filter_map(|key| config.find(key));
-    if let Some(longest) = times.map(units::duration).collect::<Result<Vec<_>>>()?.into_iter().max()
-    {
+    let times = times.map(units::duration).collect::<Result<Vec<_>>>()?;
+    if let Some(longest) = times.into_iter().max() {
         spec.set("update.minReady", units::with_time(config, longest));
     }
 
     // In Compose, a parallelism of zero updates all containers at once.
     let parallelism = |node: &Node| {
-        Ok(node.with_plain(Some(node.number()?).filter(|count| *count > 0).unwrap_or(ALL_AT_ONCE)))
+        let count = node.number()?;
+        Ok(node.with_plain(if count == 0 { ALL_AT_ONCE } else { count }))
     };
     let order = |node: &Node| {
-        Ok(node.with_text(choice(
-            node,
-            &[("stop-first", "stopFirst"), ("start-first", "startFirst")],
-        )?))
+        let orders = [("stop-first", "stopFirst"), ("start-first", "startFirst")];
+        Ok(node.with_text(choice(node, &orders)?))
+    };
+    let action = |node: &Node| {
+        let actions = [("rollback", "rollback"), ("pause", "pause")];
+        Ok(node.with_text(choice(node, &actions)?))
     };
 
-    let action = |node: &Node| {
-        Ok(node.with_text(choice(node, &[("rollback", "rollback"), ("pause", "pause")])?))
-    };
     copy_fields(
         config,
         spec,

@@ -198,51 +198,66 @@ impl<'a> ServiceGroup<'a> {
 
     /// Reports the Compose settings that are ignored or unsupported because this group's services
     /// share one workload spec.
-    pub(super) fn check(&self, main: &Service<'_>, spec: &Node, report: &mut Diagnostics) {
-        let replicas = spec.find("replicas").or(spec.find("job.completions"));
-        if replicas.is_some_and(|replicas| replicas.number().is_ok_and(|count| count > 1)) {
-            for mount in self
-                .active()
-                .flat_map(|service| &service.mounts)
-                .filter(|mount| mount.is_named_volume())
-            {
-                report.error(
-                    mount.node,
-                    "not supported: replicas cannot share a volume; specify only the container \
-                     path to give each replica its own, or mount a shared host directory (see \
-                     docs/data.md)",
-                );
-            }
-        }
+    pub(super) fn check_shared_spec(
+        &self,
+        main: &Service<'_>,
+        spec: &Node,
+        report: &mut Diagnostics,
+    ) {
+        self.check_replicas_share_no_volume(spec, report);
 
         for service in self.active().filter(|service| service.name != main.name) {
-            report.warn(service.node, format!(
+            let warning = format!(
                 "runs as a container of workload/{} because they share a volume or namespace; the \
-                 containers share one IP address and cannot listen on the same port", self.name));
+                 containers share one IP address and cannot listen on the same port",
+                self.name
+            );
+            report.warn(service.node, warning);
 
-            if service.runs_to_completion {
-                continue;
-            }
-
-            // A sidecar keeps its own restart policy, so its restart keys aren't ignored.
-            let restart_keys: &[&str] = if self.is_sidecar(service) { &[] } else { &RESTART_KEYS };
-            for key in TASK_LEVEL_KEYS.iter().chain(restart_keys) {
-                if let Some(setting) =
-                    service.node.find(key).filter(|setting| Some(*setting) != main.node.find(key))
-                {
-                    report.warn(
-                        setting,
-                        format!(
-                            "ignored: the setting of service {} applies to the whole task",
-                            main.name
-                        ),
-                    );
-                }
+            if !service.runs_to_completion {
+                self.warn_of_ignored_settings(service, main, report);
             }
         }
 
         self.check_order(report);
         ports::check_shared(self, report);
+    }
+
+    fn check_replicas_share_no_volume(&self, spec: &Node, report: &mut Diagnostics) {
+        let replicas = spec.find("replicas").or(spec.find("job.completions"));
+        if !replicas.is_some_and(|replicas| replicas.number().is_ok_and(|count| count > 1)) {
+            return;
+        }
+
+        let mounts = self.active().flat_map(|service| &service.mounts);
+        for mount in mounts.filter(|mount| mount.is_named_volume()) {
+            report.error(
+                mount.node,
+                "not supported: replicas cannot share a volume; specify only the container path to \
+                 give each replica its own, or mount a shared host directory (see docs/data.md)",
+            );
+        }
+    }
+
+    /// Warns of the task-level settings in which `service` differs from `main`, whose own apply.
+    fn warn_of_ignored_settings(
+        &self,
+        service: &Service<'a>,
+        main: &Service<'_>,
+        report: &mut Diagnostics,
+    ) {
+        // A sidecar keeps its own restart policy, so its restart keys aren't ignored.
+        let restart_keys: &[&str] = if self.is_sidecar(service) { &[] } else { &RESTART_KEYS };
+        for key in TASK_LEVEL_KEYS.iter().chain(restart_keys) {
+            if let Some(setting) = service.node.find(key)
+                && Some(setting) != main.node.find(key)
+            {
+                let name = main.name;
+                let warning =
+                    format!("ignored: the setting of service {name} applies to the whole task");
+                report.warn(setting, warning);
+            }
+        }
     }
 
     fn check_order(&self, report: &mut Diagnostics) {

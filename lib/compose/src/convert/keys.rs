@@ -197,7 +197,7 @@ fn check(node: &Node, section: &str, report: &mut Diagnostics) {
     match (&node.value, supported_keys(section)) {
         (Value::Plain(_) | Value::Text(_), _) if section.ends_with(".nofile") => {}
         (_, Some(taken)) => {
-            for (key, value) in report.keep(node.entries()).unwrap_or_default() {
+            for (key, value) in report.ok_or_record(node.entries()).unwrap_or_default() {
                 if has(taken, key) {
                     check(value, format!("{section}.{key}").trim_start_matches('.'), report);
                 } else if !key.starts_with("x-") {

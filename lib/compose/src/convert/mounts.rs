@@ -97,9 +97,9 @@ pub(super) fn inherited<'a>(
     let mut found = Vec::new();
     for entry in service.node.items_at("volumes_from")? {
         let (name, mode) = entry.text()?.split_once(':').unwrap_or((entry.text()?, "rw"));
-        let offered =
-            services.iter().filter(|other| other.name == name).flat_map(|other| &other.mounts);
-        if offered.clone().next().is_none() {
+        let owners = services.iter().filter(|other| other.name == name);
+        let offered: Vec<_> = owners.flat_map(|other| &other.mounts).collect();
+        if offered.is_empty() {
             return Err(entry.diagnostic(format!(
                 "service {name:?} not found or has no `volumes`; volumes declared only by an \
                  image cannot be shared"
@@ -107,7 +107,7 @@ pub(super) fn inherited<'a>(
         }
 
         for mount in offered {
-            // The mount is converted again for this service, which may copy XALL of its values.
+            // The mount is converted again for this service, which may copy all of its values.
             budget.spend_on(mount.node)?;
             // The service's own mount wins over an inherited one at the same path.
             if service.mounts.iter().all(|own| own.target != mount.target) {
@@ -157,11 +157,10 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
     for mount in &service.mounts {
         let result = match &mount.source {
             MountSource::Named(_) | MountSource::Anonymous | MountSource::Empty(_) => {
-                volume(cx, service, mount, to)
+                add_volume(cx, service, mount, to)
             }
-            MountSource::Files(path) => bind_files::convert(cx, service, mount, path)
-                .map(|files| files.into_iter().for_each(|file| to.push("files", file))),
-            MountSource::HostPath(path) => host_path(cx, mount, &path.to_string_lossy(), to),
+            MountSource::Files(path) => bind_files::add_files(cx, service, mount, path, to),
+            MountSource::HostPath(path) => add_host_path(cx, mount, &path.to_string_lossy(), to),
             MountSource::Tmpfs => add_tmpfs(mount.node, to),
             MountSource::BuildContext => {
                 cx.report.warn(
@@ -173,7 +172,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             }
         };
 
-        cx.report.keep(result);
+        cx.report.ok_or_record(result);
     }
 
     Ok(())
@@ -181,13 +180,19 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
 
 /// Adds a named or anonymous volume, or one that replaces an empty bind mount, to the container
 /// `to`.
-fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &mut Node) -> Result {
+fn add_volume(
+    cx: &mut Context<'_>,
+    service: &Service<'_>,
+    mount: &Mount<'_>,
+    to: &mut Node,
+) -> Result {
     let node = mount.node;
-    let mut enclosing = service.mounts.iter().filter(|outer| mount.is_nested_in(outer));
-    // In Docker, such an anonymous volume usually just keeps the image's files visible inside a
-    // bind mount.
+    let enclosing: Vec<_> =
+        service.mounts.iter().filter(|outer| mount.is_nested_in(outer)).collect();
+    // In Docker, an anonymous volume inside another mount, or at `node_modules`, usually just keeps
+    // the image's files visible inside a bind mount.
     if mount.source == MountSource::Anonymous
-        && (enclosing.clone().next().is_some() || mount.target.ends_with("/node_modules"))
+        && (!enclosing.is_empty() || mount.target.ends_with("/node_modules"))
     {
         cx.report.warn(node, "ignored: an empty volume would hide the existing files at this path");
         return Ok(());
@@ -196,21 +201,14 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     // Name the volume before the check for nesting. A bind mount of a missing file looks like an
     // empty directory, and would otherwise be reported as a nested volume.
     let (name, definition) = match &mount.source {
-        MountSource::Named(name) => (sanitize_name(name), cx.defined("volumes", name, node)?),
+        MountSource::Named(name) => {
+            (sanitize_name(name), cx.find_definition("volumes", name, node)?)
+        }
         MountSource::Empty(path) => (directory_name(cx.inputs, mount, path)?, node),
-        // An anonymous volume is named after the service that declares it, which is the second part
-        // of `services.NAME.volumes`, and after its path.
-        _ => (
-            sanitize_name(&format!(
-                "{}{}",
-                node.location.field.split('.').nth(1).unwrap_or_default(),
-                mount.target
-            )),
-            node,
-        ),
+        _ => (anonymous_volume_name(mount), node),
     };
 
-    if let Some(outer) = enclosing.find(|outer| outer.is_volume()) {
+    if let Some(outer) = enclosing.iter().find(|outer| outer.is_volume()) {
         return Err(node.diagnostic(format!(
             "not supported: nested volumes; remove this entry to store these files in the volume \
              at {}",
@@ -225,7 +223,22 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
         ));
     }
 
-    let mut volume = node.with_keys(&[("name", &name), ("mountPath", mount.target)]);
+    to.push("volumes", volume_entry(mount, &name, definition)?);
+    Ok(())
+}
+
+/// Names an anonymous volume after the service that declares it, and after its path.
+fn anonymous_volume_name(mount: &Mount<'_>) -> String {
+    // The field is `services.NAME.volumes`, also for a service that only inherits the mount.
+    let service = mount.node.location.field.split('.').nth(1).unwrap_or_default();
+    sanitize_name(&format!("{service}{}", mount.target))
+}
+
+/// Builds the entry of a container's `volumes` for a mount. `definition` is the volume's entry in
+/// the top-level `volumes`, or else the mount's own.
+fn volume_entry(mount: &Mount<'_>, name: &str, definition: &Node) -> Result<Node> {
+    let node = mount.node;
+    let mut volume = node.with_keys(&[("name", name), ("mountPath", mount.target)]);
     // Docker populates a new volume from the image, but never a bind mount.
     if !matches!(mount.source, MountSource::Empty(_)) && !node.is_on("volume.nocopy")? {
         volume.set("fromImage", node.with_plain(true));
@@ -243,8 +256,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
         volume.set("readOnly", node.with_plain(true));
     }
 
-    to.push("volumes", volume);
-    Ok(())
+    Ok(volume)
 }
 
 /// Returns the name of the volume that replaces a bind-mounted directory. The name stays the same
@@ -268,7 +280,7 @@ fn directory_name(inputs: &Inputs<'_>, mount: &Mount<'_>, path: &Path) -> Result
 
 /// Adds a bind mount of a node's directory to the container `to`, or explains why `path` can't be
 /// mounted.
-fn host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node) -> Result {
+fn add_host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node) -> Result {
     let node = mount.node;
     if matches!(path, "/etc/localtime" | "/etc/timezone") {
         cx.report.warn(node, "ignored: set the time zone with the TZ environment variable");

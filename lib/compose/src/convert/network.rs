@@ -15,7 +15,7 @@ const ALIAS_BYTES: usize = 64;
 
 /// Sets the network policy and host aliases in a group's workload spec. As in Docker, only services
 /// that share a network with the group may connect to it.
-pub(super) fn connect(
+pub(super) fn convert(
     cx: &mut Context<'_>,
     group: &ServiceGroup<'_>,
     groups: &[ServiceGroup<'_>],
@@ -25,7 +25,7 @@ pub(super) fn connect(
     let mut has_external_network = false;
     let mut are_all_internal = true;
     for (name, node) in &joined {
-        let definition = match cx.defined("networks", name, node) {
+        let definition = match cx.find_definition("networks", name, node) {
             // The default network needs no definition.
             Err(_) if *name == DEFAULT => &Node::default(),
             found => found?,
@@ -43,10 +43,10 @@ pub(super) fn connect(
         }
     }
 
-    let names = joined.iter().map(|(name, _)| *name).collect();
-    let peers = add_peer_aliases(&names, groups, spec, cx.inputs.budget)?;
+    let network_names = joined.iter().map(|(name, _)| *name).collect();
+    let peer_workloads = add_peer_aliases(&network_names, groups, spec, cx.inputs.budget)?;
     if !has_external_network {
-        spec.set("allowFrom", spec.with_texts(peers));
+        spec.set("allowFrom", spec.with_texts(peer_workloads));
     }
 
     // In Docker a service is reachable before it is healthy, and some services need each other to
@@ -96,11 +96,14 @@ fn add_peer_aliases<'g>(
     budget: &Budget,
 ) -> Result<BTreeSet<&'g str>> {
     let mut peers = Vec::new();
-    for (group, service) in
-        groups.iter().flat_map(|group| group.members.iter().map(move |service| (group, service)))
-    {
-        let shared = networks(service).into_iter().filter(|(name, _)| own_networks.contains(name));
-        peers.extend(shared.map(|(_, attachment)| (group.name.as_str(), service, attachment)));
+    for group in groups {
+        for service in &group.members {
+            for (network, attachment) in networks(service) {
+                if own_networks.contains(&network) {
+                    peers.push((group.name.as_str(), service, attachment));
+                }
+            }
+        }
     }
 
     // A later alias overwrites an earlier one. Active services sort last, so they win.

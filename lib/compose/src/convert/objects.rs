@@ -52,9 +52,10 @@ impl Context<'_> {
     }
 
     /// Adds a key to a Secret or Config, creating the object if needed. Returns `NAME/KEY`.
-    pub(super) fn store(
+    pub(super) fn store_value(
         &mut self,
-        (kind, name): (DataKind, &str),
+        kind: DataKind,
+        name: &str,
         key: &str,
         bytes: Vec<u8>,
         origin: &Node,
@@ -105,9 +106,9 @@ pub(super) fn secrets_and_configs(
         for reference in service.node.items_at(section)? {
             let name = reference.required("source")?.text()?;
             let value_reference = cx
-                .defined(section, name, reference)
-                .and_then(|definition| object(cx, kind, name, definition));
-            let Some(value_reference) = cx.report.keep(value_reference) else { continue };
+                .find_definition(section, name, reference)
+                .and_then(|definition| convert_object(cx, kind, name, definition));
+            let Some(value_reference) = cx.report.ok_or_record(value_reference) else { continue };
 
             let mut file = reference.with_keys(&[
                 ("path", reference.required("target")?.text()?),
@@ -118,8 +119,10 @@ pub(super) fn secrets_and_configs(
             copy_fields(reference, &mut file, &[("mode", "mode", units::mode)])?;
 
             let id = |key| reference.find(key).map_or(Ok(0), Node::number);
-            if (id("uid")?, id("gid")?) != (0, 0) {
-                file.set("owner", reference.with_text(format!("{}:{}", id("uid")?, id("gid")?)));
+            let uid = id("uid")?;
+            let gid = id("gid")?;
+            if uid != 0 || gid != 0 {
+                file.set("owner", reference.with_text(format!("{uid}:{gid}")));
             }
 
             to.push("files", file);
@@ -131,41 +134,32 @@ pub(super) fn secrets_and_configs(
 
 /// Generates the Secret or Config for an entry of the Compose file's top-level `secrets` or
 /// `configs`, unless it is `external`. Returns the reference to its value, `NAME/KEY`.
-fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -> Result<String> {
+fn convert_object(
+    cx: &mut Context<'_>,
+    kind: DataKind,
+    name: &str,
+    definition: &Node,
+) -> Result<String> {
     if is_external(definition)? {
-        // `external.name` is the older spelling of `name`.
-        let name =
-            definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
-        let object = sanitize_name(name);
-        if !cx
-            .external
-            .iter()
-            .any(|known| known.kind() == kind.manifest_kind() && known.name() == object)
-        {
-            cx.external.push(Manifest(document(
-                definition,
-                kind.manifest_kind(),
-                &object,
-                &cx.merged.name,
-            )));
-        }
-
-        return Ok(format!("{object}/{}", key_for(name)));
+        return record_external(cx, kind, name, definition);
     }
 
-    let bytes = match ["file", "environment", "content"].map(|key| definition.find(key)) {
-        [Some(file), None, None] => {
+    let file = definition.find("file");
+    let variable = definition.find("environment");
+    let content = definition.find("content");
+    let bytes = match (file, variable, content) {
+        (Some(file), None, None) => {
             cx.warn_if_outside_project(&resolve_path(file)?, file);
             cx.inputs.bytes(&resolve_path(file)?, OBJECT_BYTES_MAX, &file.location)?
         }
-        [None, Some(variable), None] => {
+        (None, Some(variable), None) => {
             let unset = variable.diagnostic(format!(
                 "variable {} is not set; set it in the environment or in .env",
                 variable.text()?
             ));
             cx.merged.variables.get(variable.text()?).ok_or(unset)?.into()
         }
-        [None, None, Some(content)] => content.text()?.into(),
+        (None, None, Some(content)) => content.text()?.into(),
         _ => {
             return Err(definition.diagnostic(
                 "exactly one of `file`, `environment`, `content` and `external` is required",
@@ -173,7 +167,28 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
         }
     };
 
-    cx.store((kind, &sanitize_name(name)), &key_for(name), bytes, definition)
+    cx.store_value(kind, &sanitize_name(name), &key_for(name), bytes, definition)
+}
+
+/// Records that an `external` Secret or Config must exist. Returns the reference to its value.
+fn record_external(
+    cx: &mut Context<'_>,
+    kind: DataKind,
+    name: &str,
+    definition: &Node,
+) -> Result<String> {
+    // `external.name` is the older spelling of `name`.
+    let name = definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
+    let object = sanitize_name(name);
+
+    let kind = kind.manifest_kind();
+    let is_recorded =
+        cx.external.iter().any(|known| known.kind() == kind && known.name() == object);
+    if !is_recorded {
+        cx.external.push(Manifest(document(definition, kind, &object, &cx.merged.name)));
+    }
+
+    Ok(format!("{object}/{}", key_for(name)))
 }
 
 /// Converts a Compose service's `env_file` and `environment` to the container's `env`. Values that
@@ -186,7 +201,7 @@ pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut 
         let (field, value) = match node.text()? {
             value if looks_secret(name, value) => (
                 "secret",
-                cx.store((DataKind::Secret, &secret), &key_for(name), value.into(), node)?,
+                cx.store_value(DataKind::Secret, &secret, &key_for(name), value.into(), node)?,
             ),
             value => ("value", value.into()),
         };
@@ -202,8 +217,11 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
     let mut variables = BTreeMap::<String, Node>::new();
     for file in service.node.items_at("env_file")? {
         let path = resolve_path(file.required("path")?)?;
-        if !inputs.exists(&path) && !file.find("required").map_or(Ok(true), Node::flag)? {
-            continue;
+        if !inputs.exists(&path) {
+            let is_required = file.find("required").map_or(Ok(true), Node::flag)?;
+            if !is_required {
+                continue;
+            }
         }
 
         cx.warn_if_outside_project(&path, file);

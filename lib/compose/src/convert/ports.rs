@@ -19,7 +19,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
     let mut ports = Vec::new();
     for entry in service.node.items_at("ports")? {
         let found = convert_entry(entry, cx.report);
-        ports.extend(cx.report.keep(found).unwrap_or_default());
+        ports.extend(cx.report.ok_or_record(found).unwrap_or_default());
         if ports.len() > ENTRIES_MAX {
             return Err(entry.diagnostic(format!("the service has more than {ENTRIES_MAX} ports")));
         }
@@ -31,18 +31,18 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
         let is_same = |other: &&Node| {
             ["port", "protocol"].iter().all(|key| other.find(key) == port.find(key))
         };
-        match (to.items_at("ports")?.iter().find(is_same), port.find("publish")) {
-            (None, _) => to.push("ports", port),
-            (Some(first), Some(publish)) if first.find("publish") != Some(publish) => {
-                cx.report.error(
-                    &port,
-                    format!(
-                        "not supported: a port can be published only once, and {} already does",
-                        first.location
-                    ),
-                )
-            }
-            (Some(_), _) => {}
+        let Some(first) = to.items_at("ports")?.iter().find(is_same) else {
+            to.push("ports", port);
+            continue;
+        };
+
+        let publish = port.find("publish");
+        if publish.is_some() && publish != first.find("publish") {
+            let problem = format!(
+                "not supported: a port can be published only once, and {} already does",
+                first.location
+            );
+            cx.report.error(&port, problem);
         }
     }
 
@@ -70,12 +70,12 @@ pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
 
 /// Converts one entry of `ports`, which may be a range, to one manifest port per container port.
 fn convert_entry(entry: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
-    let targets = range(entry.required("target")?)?;
-    let mut published = published(entry, report)?;
+    let container_ports = range(entry.required("target")?)?;
+    let mut host_ports = published(entry, report)?;
     // A single container port may have a range of host ports, and is published on the first.
-    if published
-        .as_ref()
-        .is_some_and(|published| targets.len() > 1 && published.len() != targets.len())
+    if let Some(host_ports) = &host_ports
+        && container_ports.len() > 1
+        && host_ports.len() != container_ports.len()
     {
         return Err(
             entry.diagnostic("the host and container port ranges must have the same length")
@@ -85,23 +85,24 @@ fn convert_entry(entry: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
     let protocol = entry.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
     let is_udp = choice(&entry.with_text(protocol), &[("tcp", false), ("udp", true)])?;
     let name = entry.text_at("name")?.map(sanitize_name);
-    let ports = targets.map(|target| {
+
+    let mut ports = Vec::new();
+    for container_port in container_ports {
         let mut port = entry.with_keys(&[]);
-        port.set("port", entry.with_plain(target));
+        port.set("port", entry.with_plain(container_port));
         if is_udp {
             port.set("protocol", entry.with_text("udp"));
         }
         if let Some(name) = &name {
             port.set("name", entry.with_text(name));
         }
-        if let Some(publish) = published.as_mut().and_then(Iterator::next) {
-            port.set("publish", entry.with_plain(publish));
+        if let Some(host_port) = host_ports.as_mut().and_then(Iterator::next) {
+            port.set("publish", entry.with_plain(host_port));
         }
+        ports.push(port);
+    }
 
-        port
-    });
-
-    Ok(ports.collect())
+    Ok(ports)
 }
 
 /// Returns the node ports that an entry of a Compose service's `ports` publishes, or `None` if it
@@ -111,30 +112,33 @@ fn published(entry: &Node, report: &mut Diagnostics) -> Result<Option<RangeInclu
     let address: IpAddr =
         address.parse().map_err(|_| entry.diagnostic(format!("invalid IP address {address:?}")))?;
 
+    let host_ports = entry.find("published").map(range).transpose()?;
+
+    if address.is_loopback() {
+        let why = "the port would be exposed to the whole network, not just localhost";
+        warn_unpublished(entry, why, report);
+        return Ok(None);
+    }
+    if !address.is_unspecified() {
+        return Err(entry.diagnostic(
+            "not supported: ports are published on all addresses of all nodes; remove the host IP \
+             to accept this",
+        ));
+    }
     // A host port of zero, like a missing one, asks Docker for a random port.
-    let why =
-        match entry.find("published").map(range).transpose()?.filter(|ports| *ports.start() > 0) {
-            _ if address.is_loopback() => {
-                "the port would be exposed to the whole network, not just localhost"
-            }
-            _ if !address.is_unspecified() => {
-                return Err(entry.diagnostic(
-                "not supported: ports are published on all addresses of all nodes; remove the host \
-                 IP to accept this",
-            ));
-            }
-            None => "Dray does not assign random host ports",
-            Some(ports) => return Ok(Some(ports)),
-        };
+    if host_ports.as_ref().is_none_or(|ports| *ports.start() == 0) {
+        warn_unpublished(entry, "Dray does not assign random host ports", report);
+        return Ok(None);
+    }
 
-    report.warn(
-        entry,
-        format!(
-            "not published: {why}; use `clusterctl port-forward` to reach it from this machine"
-        ),
+    Ok(host_ports)
+}
+
+fn warn_unpublished(entry: &Node, why: &str, report: &mut Diagnostics) {
+    let warning = format!(
+        "not published: {why}; use `clusterctl port-forward` to reach it from this machine"
     );
-
-    Ok(None)
+    report.warn(entry, warning);
 }
 
 fn range(node: &Node) -> Result<RangeInclusive<u16>> {

@@ -4,7 +4,7 @@
 use super::mounts::{self, Mount};
 use super::{Context, keys};
 use crate::DependencyCondition;
-use crate::limits::ITEMS_MAX;
+use crate::limits::{Budget, ITEMS_MAX};
 use crate::node::{Node, Result, choice, suggestion};
 
 pub(super) struct Service<'a> {
@@ -50,7 +50,7 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
         for dependency in &service.dependencies {
             // Further errors would be dropped, so don't spend time on finding them.
             if !cx.report.is_full() {
-                cx.report.keep(check_dependency(dependency, &services));
+                cx.report.ok_or_record(check_dependency(dependency, &services));
             }
         }
     }
@@ -59,15 +59,21 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
         let names: Vec<_> = cycle.iter().map(|service| service.name).collect();
         format!("dependency cycle between services: {}", names.join(" -> "))
     })?;
-    // Fill in what depends on other services. In dependency order, a service's mounts are complete
-    // before another one inherits them.
+    fill_in_from_others(&mut services, root, cx.inputs.budget)?;
+    Ok(services)
+}
+
+/// Sets what a service gets from other services: whether one waits for it to complete, and its
+/// inherited mounts. `services` must be in dependency order, so that a service's mounts are
+/// complete before another one inherits them.
+fn fill_in_from_others(services: &mut [Service<'_>], root: &Node, budget: &Budget) -> Result {
     for index in 0..services.len() {
         let mut dependencies = services.iter().flat_map(|service| &service.dependencies);
         let is_awaited_to_complete = dependencies.any(|dependency| {
             dependency.on == services[index].name
                 && dependency.condition == DependencyCondition::Completed
         });
-        let inherited = mounts::inherited(&services[index], &services, cx.inputs.budget)?;
+        let inherited = mounts::inherited(&services[index], services, budget)?;
         services[index].runs_to_completion = is_awaited_to_complete;
         services[index].mounts.extend(inherited);
 
@@ -76,7 +82,7 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
         }
     }
 
-    Ok(services)
+    Ok(())
 }
 
 impl<'a> Service<'a> {
@@ -118,13 +124,13 @@ pub(super) fn topological_sort<'n, T>(
         };
 
         // Follow dependencies from the first item until reaching one that has none, or a cycle.
-        let mut chain = Vec::new();
+        let mut visited = Vec::new();
         let mut at = 0;
         while let Some((next, node)) = first_dependency(at) {
-            chain.push(at);
-            if let Some(cycle_start) = chain.iter().position(|seen| *seen == next) {
+            visited.push(at);
+            if let Some(cycle_start) = visited.iter().position(|seen| *seen == next) {
                 let cycle: Vec<_> =
-                    chain[cycle_start..].iter().chain([&next]).map(|at| &unsorted[*at]).collect();
+                    visited[cycle_start..].iter().chain([&next]).map(|at| &unsorted[*at]).collect();
                 return Err(node.diagnostic(describe(&cycle)));
             }
             at = next;
@@ -203,11 +209,9 @@ fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
     }
 
     for node in ["network_mode", "pid"].into_iter().filter_map(|key| service.find(key)) {
-        found.extend(
-            node.text()?
-                .strip_prefix("service:")
-                .map(|on| Dependency { shares_task: true, ..on_start(on, node) }),
-        );
+        if let Some(on) = node.text()?.strip_prefix("service:") {
+            found.push(Dependency { shares_task: true, ..on_start(on, node) });
+        }
     }
 
     Ok(found)

@@ -26,9 +26,8 @@ pub(crate) fn parse(
         let look_up =
             |name: &str| outer(name).or_else(|| budget.variable(|| found.get(name).cloned()));
 
-        if let Some((name, value)) =
-            statement(&mut rest, &look_up).map_err(|problem| location().diagnostic(problem))?
-        {
+        let parsed = statement(&mut rest, &look_up);
+        if let Some((name, value)) = parsed.map_err(|problem| location().diagnostic(problem))? {
             budget.spend(VALUE_BYTES)?;
             found.insert(name, value);
         }

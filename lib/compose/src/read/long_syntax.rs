@@ -32,7 +32,7 @@ const FORMS: &[(&str, Rewrite)] = &[
 pub(super) fn rewrite(service: &mut Node, report: &mut Diagnostics) {
     for (path, rewrite) in FORMS {
         if service.find(path).is_some() {
-            report.keep(rewrite(service.slot_at(path)));
+            report.ok_or_record(rewrite(service.slot_at(path)));
         }
     }
 }

@@ -29,15 +29,16 @@ pub(super) fn interpolate(node: &mut Node, variables: &Scope<'_>, report: &mut D
 pub(super) fn expand(mut text: &str, variables: Lookup<'_>) -> Result<String, String> {
     let mut expanded = String::new();
     while let Some((before, after)) = text.split_once('$') {
-        let (value, rest) = match (after.strip_prefix('{'), split_name(after)) {
-            (Some(inside), _) => {
-                let end = closing_brace(inside)
-                    .ok_or("`${` has no closing `}`; use $$ for a literal dollar sign")?;
-                (braced(&inside[..end], variables)?, &inside[end + 1..])
+        let (value, rest) = if let Some(inside) = after.strip_prefix('{') {
+            let end = closing_brace(inside)
+                .ok_or("`${` has no closing `}`; use $$ for a literal dollar sign")?;
+            (evaluate(&inside[..end], variables)?, &inside[end + 1..])
+        } else {
+            match split_name(after) {
+                // `$$`, or a `$` that no name follows, is a literal dollar sign.
+                ("", rest) => ("$".into(), rest.strip_prefix('$').unwrap_or(rest)),
+                (name, rest) => (evaluate(name, variables)?, rest),
             }
-            // `$$`, or a `$` that no name follows, is a literal dollar sign.
-            (None, ("", rest)) => ("$".into(), rest.strip_prefix('$').unwrap_or(rest)),
-            (None, (name, rest)) => (braced(name, variables)?, rest),
         };
         expanded.extend([before, &value]);
 
@@ -70,26 +71,33 @@ fn closing_brace(text: &str) -> Option<usize> {
     None
 }
 
-/// Evaluates the expression between `${` and `}`.
-fn braced(inside: &str, variables: Lookup<'_>) -> Result<String, String> {
+/// Evaluates the expression between `${` and `}`, or the name in `$NAME`.
+fn evaluate(inside: &str, variables: Lookup<'_>) -> Result<String, String> {
     const FORMS: &str = "invalid interpolation; use ${NAME}, ${NAME:-default}, ${NAME:?message}, \
                          ${NAME:+text}, or $$ for a dollar sign";
 
     let (name, rest) = split_name(inside);
     // The operators with a colon treat an empty value as unset.
     let value = variables(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
-    // Match on the operator with its argument, if any, and on the variable's value.
-    match (rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1), value) {
-        _ if name.is_empty() => Err(FORMS.into()),
-        (None, Some(value)) if rest.is_empty() => Ok(value),
-        (None, None) if rest.is_empty() => Err(format!(
-            "variable {name} is not set; set it in the environment or in .env, use ${{{name}:-}} \
-             if it may be empty, or use $$ for a literal dollar sign"
-        )),
-        (Some(("-" | "?", _)), Some(value)) => Ok(value),
-        (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => expand(text, variables),
-        (Some(("+", _)), None) => Ok(String::new()),
-        (Some(("?", text)), None) => Err(format!(
+    if name.is_empty() {
+        return Err(FORMS.into());
+    }
+    if rest.is_empty() {
+        return value.ok_or_else(|| {
+            format!(
+                "variable {name} is not set; set it in the environment or in .env, use \
+                 ${{{name}:-}} if it may be empty, or use $$ for a literal dollar sign"
+            )
+        });
+    }
+
+    let (operator, text) =
+        rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1).ok_or(FORMS)?;
+    match (operator, value) {
+        ("-" | "?", Some(value)) => Ok(value),
+        ("-", None) | ("+", Some(_)) => expand(text, variables),
+        ("+", None) => Ok(String::new()),
+        ("?", None) => Err(format!(
             "required variable {name} is missing a value: {}",
             expand(text, variables)?
         )),

@@ -69,8 +69,9 @@ pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
         }
     });
     match listed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(addresses),
+        Ok(_) => Ok(addresses),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(addresses),
+        Err(error) => Err(error),
     }
 }
 

@@ -156,7 +156,8 @@ impl Rates {
     ) -> FreezeEstimate {
         let bandwidth = self.limited(limit);
         let files = &measured.files;
-        let memory = time(measured.memory_bytes, bandwidth).min(measured.memory_time_max());
+        // Memory can go faster than the bandwidth suggests: a written page may be unchanged.
+        let memory_time = time(measured.memory_bytes, bandwidth).min(measured.memory_time_max());
         let files_time = files
             .scan_time
             .saturating_add(time(files.read_bytes, self.read_rate))
@@ -164,9 +165,9 @@ impl Rates {
 
         let is_first_round = measured.dirtied_in.is_zero();
         FreezeEstimate {
-            freeze: measured.fixed.saturating_add(memory).saturating_add(files_time),
+            freeze: measured.fixed.saturating_add(memory_time).saturating_add(files_time),
             fixed: measured.fixed,
-            memory,
+            memory: memory_time,
             files: files_time,
             bandwidth,
             read_rate: self.read_rate,

@@ -32,32 +32,30 @@ fn explain(
     estimate: &FreezeEstimate,
     or_timeout: &str,
 ) -> String {
-    let (main_cost, advice) = if estimate.is_mostly_files() {
-        (
-            format!(
-                "files: {} possibly changed, to read at {}/s, with {} to send at {}/s",
-                size(measured.files.read_bytes),
-                size(estimate.read_rate),
-                size(measured.files.send_bytes),
-                size(estimate.bandwidth)
-            ),
-            // Volumes migrate by changed blocks, so they don't have to be read again.
-            if measured.files.read_bytes > measured.files.send_bytes {
-                "keep frequently changing files in a volume, raise downtimeBudget"
-            } else {
-                "raise downtimeBudget"
-            },
+    let main_cost = if estimate.is_mostly_files() {
+        format!(
+            "files: {} possibly changed, to read at {}/s, with {} to send at {}/s",
+            size(measured.files.read_bytes),
+            size(estimate.read_rate),
+            size(measured.files.send_bytes),
+            size(estimate.bandwidth)
         )
     } else {
-        (
-            format!(
-                "memory: {} to send at {}/s, dirtied at {}/s",
-                size(measured.memory_bytes),
-                size(estimate.bandwidth),
-                size(estimate.dirty_rate)
-            ),
-            "raise bandwidth or downtimeBudget",
+        format!(
+            "memory: {} to send at {}/s, dirtied at {}/s",
+            size(measured.memory_bytes),
+            size(estimate.bandwidth),
+            size(estimate.dirty_rate)
         )
+    };
+
+    let advice = if !estimate.is_mostly_files() {
+        "raise bandwidth or downtimeBudget"
+    } else if measured.files.read_bytes > measured.files.send_bytes {
+        // Volumes migrate by changed blocks, so they don't have to be read again.
+        "keep frequently changing files in a volume, raise downtimeBudget"
+    } else {
+        "raise downtimeBudget"
     };
 
     format!(

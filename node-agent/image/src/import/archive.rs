@@ -41,7 +41,9 @@ impl ImageArchive {
         let (_, reader) = decompress(reader).map_err(ImportError::Archive)?;
         let mut items = BTreeMap::new();
         let mut entry_count = 0;
-        each_entry(reader, u64::MAX, ImportError::Archive, |entry, _| {
+        // The entries are counted here, because too many of them have an error of their own.
+        let no_entry_limit = u64::MAX;
+        each_entry(reader, no_entry_limit, ImportError::Archive, |entry, _headers| {
             let path = clean_path(&String::from_utf8_lossy(&entry.path_bytes()));
             entry_count += 1;
             // Reject a plain root file system tar early, instead of staging all of its files.

@@ -43,24 +43,30 @@ impl ImageStore {
             .map_err(ImportError::Staging)?;
         // The layer is stored compressed, but the config lists the digest of the uncompressed tar.
         let mut uncompressed = HashingReader::new(layer);
-        let layer = staging
+        let layer_blob = staging
             .add(GzEncoder::new(&mut uncompressed, flate2::Compression::fast()))
             .map_err(ImportError::Archive)?;
+        let (diff_id, _size) = uncompressed.finish();
+
         let base_config = staging.open(&base.config_blob.digest).map_err(ImportError::Staging)?;
         let mut configuration =
             serde_json::from_reader(std::io::BufReader::new(base_config)).map_err(|cause| {
                 ImportError::Document { path: base.config_blob.digest.to_string(), cause }
             })?;
-        add_layer(&mut configuration, &uncompressed.finish().0, commit);
+        add_layer(&mut configuration, &diff_id, commit);
 
         let config = stage_json(&configuration, &mut staging)?;
-        let layers: Vec<_> =
-            base.layers.iter().map(|base_layer| base_layer.blob.clone()).chain([layer]).collect();
+        let layers: Vec<_> = base
+            .layers
+            .iter()
+            .map(|base_layer| base_layer.blob.clone())
+            .chain([layer_blob])
+            .collect();
         let manifest = docker::write_manifest(&config, &layers, &mut staging)?;
-        // `publish` returns one image for each name that it is given.
-        Ok(self
-            .publish(staging, vec![(commit.reference.clone(), manifest)], &base.architecture)?
-            .remove(0))
+
+        let names = vec![(commit.reference.clone(), manifest)];
+        let mut one_image_per_name = self.publish(staging, names, &base.architecture)?;
+        Ok(one_image_per_name.remove(0))
     }
 }
 

@@ -34,7 +34,10 @@ pub(super) fn find_images(
     let reader = Reader { archive, staging, architecture };
     let mut candidates = Vec::new();
     for descriptor in &index.manifests {
-        let Some((manifest, config)) = reader.resolve(descriptor, 0)? else { continue };
+        let depth = 0;
+        let Some(FoundImage { manifest, config }) = reader.find_image(descriptor, depth)? else {
+            continue;
+        };
         // Prefer the names in Docker's `manifest.json`, if any, to the index's annotations.
         let names = docker_names.get(&config).cloned().unwrap_or_else(|| names(descriptor));
         candidates.push(Candidate { manifest, names });
@@ -51,6 +54,12 @@ pub(super) fn find_images(
     Ok(Some(candidates))
 }
 
+/// The digests of an image's manifest and config.
+struct FoundImage {
+    manifest: Digest,
+    config: Digest,
+}
+
 struct Reader<'r> {
     archive: &'r ImageArchive,
     staging: &'r Staging<'r>,
@@ -58,13 +67,13 @@ struct Reader<'r> {
 }
 
 impl Reader<'_> {
-    /// Resolves an OCI descriptor to the image manifest and config digests for the requested
-    /// architecture.
-    fn resolve(
+    /// Finds the image for the requested architecture that an OCI descriptor leads to. `depth`
+    /// counts the nested indexes that have been followed to reach the descriptor.
+    fn find_image(
         &self,
         descriptor: &Descriptor,
         depth: usize,
-    ) -> Result<Option<(Digest, Digest)>, ImportError> {
+    ) -> Result<Option<FoundImage>, ImportError> {
         if depth > MAX_DEPTH {
             return Err(ImportError::Depth { digest: descriptor.digest.clone() });
         }
@@ -76,16 +85,16 @@ impl Reader<'_> {
             return Ok(None);
         }
 
-        let blob = self.verified(&descriptor.digest, Some(descriptor.size))?;
+        let blob = self.find_verified_blob(&descriptor.digest, Some(descriptor.size))?;
         // Media types vary between image tools, so tell a manifest from an index by its fields.
         let document: ManifestOrIndex =
             parse_document(&blob_path(&blob.digest), &blob, self.staging)?;
         if let Some(config) = document.config {
-            return Ok(Some((blob.digest, config.digest)));
+            return Ok(Some(FoundImage { manifest: blob.digest, config: config.digest }));
         }
 
         for nested in document.manifests.iter().flatten() {
-            if let Some(found) = self.resolve(nested, depth + 1)? {
+            if let Some(found) = self.find_image(nested, depth + 1)? {
                 return Ok(Some(found));
             }
         }
@@ -102,17 +111,17 @@ impl Reader<'_> {
             layers: Vec<Descriptor>,
         }
 
-        let blob = self.verified(manifest, None)?;
+        let blob = self.find_verified_blob(manifest, None)?;
         let manifest: Manifest = parse_document(&blob_path(manifest), &blob, self.staging)?;
         for descriptor in std::iter::once(&manifest.config).chain(&manifest.layers) {
-            self.verified(&descriptor.digest, Some(descriptor.size))?;
+            self.find_verified_blob(&descriptor.digest, Some(descriptor.size))?;
         }
 
         Ok(())
     }
 
     /// Finds a blob, and checks that it has the given digest and size.
-    fn verified(&self, digest: &Digest, size: Option<u64>) -> Result<Blob, ImportError> {
+    fn find_verified_blob(&self, digest: &Digest, size: Option<u64>) -> Result<Blob, ImportError> {
         let path = blob_path(digest);
         let staged_or_stored = self
             .staging
@@ -127,12 +136,12 @@ impl Reader<'_> {
             return Err(ImportError::WrongDigest { entry: path, actual: blob.digest });
         }
 
-        match size {
-            Some(expected) if expected != blob.size => {
-                Err(ImportError::WrongSize { entry: path, expected, actual: blob.size })
-            }
-            Some(_) | None => Ok(blob),
+        if let Some(expected) = size
+            && expected != blob.size
+        {
+            return Err(ImportError::WrongSize { entry: path, expected, actual: blob.size });
         }
+        Ok(blob)
     }
 }
 

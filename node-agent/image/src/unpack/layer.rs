@@ -66,7 +66,7 @@ impl Unpacker {
                 self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
             return self
                 .tree
-                .opaque_parent(&location)
+                .make_parent_opaque(&location)
                 .map_err(io_error("make the directory opaque"));
         }
 
@@ -86,7 +86,7 @@ impl Unpacker {
         }
         let path = mark.with_file_name(std::ffi::OsStr::from_bytes(hidden));
         let location = self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
-        self.tree.whiteout(&location).map_err(io_error("create the whiteout"))
+        self.tree.create_whiteout(&location).map_err(io_error("create the whiteout"))
     }
 
     /// Creates the file that a tar entry describes at `path`, with its owner, mode, xattrs and
@@ -107,18 +107,18 @@ impl Unpacker {
         let location = self.tree.locate(path).map_err(io_error("resolve the parent directory"))?;
         match &node {
             EntryKind::Directory => {
-                self.tree.directory(&location).map_err(io_error("create the directory"))?;
+                self.tree.create_directory(&location).map_err(io_error("create the directory"))?;
                 self.tree.defer_directory_time(path, metadata.modified);
             }
             EntryKind::File { size } => self.write_file(&location, *size, entry, records)?,
             EntryKind::Symlink { target } => {
                 self.tree
-                    .symlink(&location, target)
+                    .create_symlink(&location, target)
                     .map_err(io_error("create the symbolic link"))?;
             }
             EntryKind::Special { kind, device } => {
                 self.tree
-                    .special(&location, *kind, *device)
+                    .create_special(&location, *kind, *device)
                     .map_err(io_error("create the device or FIFO"))?;
             }
             // A hard link shares the metadata that its target already has.
@@ -141,18 +141,20 @@ impl Unpacker {
         entry: &mut Entry<'_, R>,
         records: &PaxRecords<'_>,
     ) -> Result<(), EntryError> {
-        let mut file = self.tree.file(location).map_err(io_error("create the file"))?;
+        let mut file = self.tree.create_file(location).map_err(io_error("create the file"))?;
         let is_old_gnu_sparse = entry.header().entry_type().is_gnu_sparse();
         let mut content = LimitedReader::new(entry, self.bytes_left);
-        let written = match sparse::pax_size(records) {
-            // `size` includes the holes, and `expected_bytes` doesn't. `write_segments` detects
-            // truncation itself.
-            Some(size) => sparse::write_segments(&mut content, records, size, &mut file)
-                .map(|()| expected_bytes),
-            None if is_old_gnu_sparse => sparse::write_without_zeros(&mut content, &file),
-            None => io::copy(&mut content, &mut file),
+        let actual = match sparse::pax_size(records) {
+            Some(size_with_holes) => {
+                sparse::write_segments(&mut content, records, size_with_holes, &mut file)
+                    .map_err(io_error("write the file"))?;
+                // `write_segments` has failed if the content was truncated.
+                expected_bytes
+            }
+            None if is_old_gnu_sparse => sparse::write_without_zeros(&mut content, &file)
+                .map_err(io_error("write the file"))?,
+            None => io::copy(&mut content, &mut file).map_err(io_error("write the file"))?,
         };
-        let actual = written.map_err(io_error("write the file"))?;
         self.bytes_left = self.bytes_left.saturating_sub(actual);
 
         if actual == expected_bytes {
@@ -165,7 +167,7 @@ impl Unpacker {
     fn link(&mut self, location: &TreeLocation, target: &Path) -> Result<(), EntryError> {
         let target =
             self.tree.locate_existing(target).map_err(io_error("resolve the hard link target"))?;
-        self.tree.hard_link(location, &target).map_err(io_error("create the hard link"))
+        self.tree.create_hard_link(location, &target).map_err(io_error("create the hard link"))
     }
 }
 

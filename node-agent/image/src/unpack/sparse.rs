@@ -27,6 +27,7 @@ pub(super) fn write_segments(
     size: u64,
     file: &mut File,
 ) -> io::Result<()> {
+    // The format's major version says whether the map starts the content, or is in the records.
     let map = match records.get("GNU.sparse.major") {
         Some(b"1") => read_map(content)?,
         Some(b"0") | None => recorded_map(records).ok_or_else(malformed)?,
@@ -37,10 +38,12 @@ pub(super) fn write_segments(
     let mut previous_end = 0;
     for segment in map.chunks(2) {
         let &[offset, length] = segment else { return Err(malformed()) };
-        previous_end = offset
-            .checked_add(length)
-            .filter(|end| offset >= previous_end && *end <= size)
-            .ok_or_else(malformed)?;
+        let end = offset.checked_add(length).ok_or_else(malformed)?;
+        if offset < previous_end || end > size {
+            return Err(malformed());
+        }
+        previous_end = end;
+
         file.seek(SeekFrom::Start(offset))?;
 
         if io::copy(&mut content.take(length), file)? != length {
@@ -95,9 +98,11 @@ fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
 
             numbers.push(number(&line).ok_or_else(malformed)?);
             line.clear();
-            // The map is complete once two numbers per segment follow the count in `numbers[0]`.
-            // The rest of the block is padding.
-            if numbers.len() as u64 > numbers[0].saturating_mul(2) {
+
+            let segment_count = numbers[0];
+            let offsets_and_lengths = &numbers[1..];
+            if offsets_and_lengths.len() as u64 >= segment_count.saturating_mul(2) {
+                // The rest of the block is padding.
                 return Ok(numbers.split_off(1));
             }
         }

@@ -117,27 +117,28 @@ fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
     let mut created = Vec::new();
     for path in implied_directories(layers)? {
         let sources = ImageFiles::new(layers).sources(&path);
-        let template =
-            sources.iter().find(|source| !is_marked(source, IMPLIED)).or(sources.first());
+        let explicit = sources.iter().find(|source| !is_marked(source, IMPLIED));
         // A higher layer may have removed or replaced the directory.
-        let Some(template) =
-            template.filter(|template| !template.is_symlink() && template.is_dir())
-        else {
+        let Some(template) = explicit.or(sources.first()) else { continue };
+        if template.is_symlink() || !template.is_dir() {
             continue;
-        };
+        }
+
         let location = tree.locate(&path)?;
-        tree.directory(&location)?;
+        tree.create_directory(&location)?;
 
         created.push((path, directory_metadata(template)?));
     }
 
     // Set metadata last: creating a directory would inherit its parent's ACL and change its
     // parent's mtime.
-    created.iter().try_for_each(|(path, metadata)| {
+    for (path, metadata) in &created {
         let location = tree.locate(path)?;
-        location.set_metadata(metadata, false)?;
-        location.set_time(metadata.modified)
-    })
+        let is_symlink = false;
+        location.set_metadata(metadata, is_symlink)?;
+        location.set_time(metadata.modified)?;
+    }
+    Ok(())
 }
 
 /// Returns the directories that an image layer other than the lowest contains without a tar entry

@@ -127,7 +127,8 @@ impl LayerTree {
                 let location = TreeLocation { parent, name: component.as_os_str().to_owned() };
                 location.create_directory_unless_taken()?;
                 location.mark(IMPLIED)?;
-                self.locate(Path::new(""))?.mark(HAS_IMPLIED)?;
+                let layer_root = self.locate(Path::new(""))?;
+                layer_root.mark(HAS_IMPLIED)?;
             }
         }
 
@@ -135,7 +136,7 @@ impl LayerTree {
     }
 
     /// Creates a directory or reuses an existing one. The caller must then set its mode and owner.
-    pub(super) fn directory(&mut self, location: &TreeLocation) -> io::Result<()> {
+    pub(super) fn create_directory(&mut self, location: &TreeLocation) -> io::Result<()> {
         match location.existing_file()? {
             ExistingFile::Absent | ExistingFile::Whiteout => {
                 location.create_directory_unless_taken()
@@ -152,7 +153,7 @@ impl LayerTree {
     }
 
     /// Creates a file and opens it for writing.
-    pub(super) fn file(&mut self, location: &TreeLocation) -> io::Result<File> {
+    pub(super) fn create_file(&mut self, location: &TreeLocation) -> io::Result<File> {
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let create = || openat(&*location.parent, &location.name, flags, Mode::RUSR | Mode::WUSR);
@@ -160,12 +161,16 @@ impl LayerTree {
     }
 
     /// Creates a symlink without inspecting its target.
-    pub(super) fn symlink(&mut self, location: &TreeLocation, target: &OsStr) -> io::Result<()> {
+    pub(super) fn create_symlink(
+        &mut self,
+        location: &TreeLocation,
+        target: &OsStr,
+    ) -> io::Result<()> {
         self.replacing(location, || symlinkat(target, &*location.parent, &location.name))
     }
 
     /// Creates a hard link to the existing file `target`.
-    pub(super) fn hard_link(
+    pub(super) fn create_hard_link(
         &mut self,
         location: &TreeLocation,
         target: &TreeLocation,
@@ -182,7 +187,7 @@ impl LayerTree {
     }
 
     /// Creates a device or a FIFO.
-    pub(super) fn special(
+    pub(super) fn create_special(
         &mut self,
         location: &TreeLocation,
         kind: FileType,
@@ -194,7 +199,7 @@ impl LayerTree {
     }
 
     /// Creates an overlayfs whiteout, which hides the lower layers' file at this location.
-    pub(super) fn whiteout(&mut self, location: &TreeLocation) -> io::Result<()> {
+    pub(super) fn create_whiteout(&mut self, location: &TreeLocation) -> io::Result<()> {
         match location.existing_file()? {
             ExistingFile::Absent => {
                 let kind = FileType::CharacterDevice;
@@ -209,7 +214,7 @@ impl LayerTree {
 
     /// Marks the parent directory of the given location as opaque for overlayfs, hiding its
     /// contents in lower layers.
-    pub(super) fn opaque_parent(&self, location: &TreeLocation) -> io::Result<()> {
+    pub(super) fn make_parent_opaque(&self, location: &TreeLocation) -> io::Result<()> {
         TreeLocation { parent: Rc::clone(&location.parent), name: ".".into() }.make_opaque()
     }
 

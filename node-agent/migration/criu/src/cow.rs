@@ -41,17 +41,11 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
 
     let mut offsets = Offsets::new();
     for path in &paths {
-        ImageFile::load(path.clone())?.read_first(|memory| collect(memory, &mut offsets))?;
+        ImageFile::load(path.clone())?
+            .read_first(|memory| collect_offsets(memory, &mut offsets))?;
     }
 
-    // Number the offsets of each mapping that has several. That number, the rank, becomes the upper
-    // 32 bits of the file ID.
-    let conflicts = offsets.into_iter().filter(|(_, distinct_offsets)| distinct_offsets.len() > 1);
-    let ranks: Ranks = conflicts
-        .flat_map(|(key, distinct_offsets)| {
-            distinct_offsets.into_iter().map(move |offset| (key, offset)).zip(0..)
-        })
-        .collect();
+    let ranks = rank_conflicting_offsets(offsets);
     if ranks.is_empty() {
         return Ok(());
     }
@@ -65,7 +59,21 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
     Ok(())
 }
 
-fn collect(memory: &Memory<'_>, offsets: &mut Offsets) -> Result<(), MalformedMessage> {
+/// Numbers the offsets of each mapping that has several. That number, the rank, becomes the upper
+/// 32 bits of the file ID.
+fn rank_conflicting_offsets(offsets: Offsets) -> Ranks {
+    let mut ranks = Ranks::new();
+    for (key, distinct_offsets) in offsets {
+        if distinct_offsets.len() > 1 {
+            for (rank, offset) in (0..).zip(distinct_offsets) {
+                ranks.insert((key, offset), rank);
+            }
+        }
+    }
+    ranks
+}
+
+fn collect_offsets(memory: &Memory<'_>, offsets: &mut Offsets) -> Result<(), MalformedMessage> {
     for mapping in memory.mappings() {
         if let Some((key, offset)) = private_file_mapping(&mapping?)? {
             offsets.entry(key).or_default().insert(offset);

@@ -94,7 +94,8 @@ pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
     let mut first_by_id = BTreeMap::new();
     let mut replacements = BTreeMap::new();
     for ghost in list(images)? {
-        replacements.insert(ghost.number, *first_by_id.entry(ghost.id).or_insert(ghost.number));
+        let first = *first_by_id.entry(ghost.id).or_insert(ghost.number);
+        replacements.insert(ghost.number, first);
     }
 
     ImageFile::load(remaps)?.edit_each(|remap: &mut Remap<'_>| {
@@ -134,13 +135,15 @@ pub fn use_stand_ins(
     })?;
 
     // Add an entry for each new ID, with the path of its stand-in.
-    files.edit(|files| {
+    files.edit(|entries| {
         let mut suffixes = Vec::new();
         for id in stand_in_ids {
             let suffix = format!(".{id}");
             let mut name = path.as_os_str().to_owned();
             name.push(&suffix);
-            files.push(regular_entry(id, regular_file(id, name.as_ref(), 0, no_owner())));
+            let open_flags = 0;
+            let stand_in = regular_file(id, name.as_ref(), open_flags, no_owner());
+            entries.push(regular_entry(id, stand_in));
             suffixes.push(suffix);
         }
         Ok(suffixes)

@@ -37,6 +37,10 @@ const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Length of the x86-64 `syscall` instruction.
 const SYSCALL_BYTES: u64 = 2;
 
+/// The syscall number -1. In `orig_rax`, it makes the kernel skip the syscall that a tracee is
+/// entering, and not restart the one that it is leaving.
+const NO_SYSCALL: u64 = u64::MAX;
+
 /// The offset of `exit_signal` in `struct clone_args` (clone3(2)). The flags come first.
 const EXIT_SIGNAL_OFFSET: u64 = 32;
 
@@ -108,21 +112,24 @@ fn redirect_clone(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<
     // reaped.
     let original_mask = ptrace::signal_mask(criu)?;
     ptrace::set_signal_mask(criu, SignalMask::MAX)?;
-    // Syscall number -1 makes the kernel skip CRIU's own clone3 call.
-    ptrace::set_registers(criu, &Registers { orig_rax: u64::MAX, ..clone_registers })?;
+
+    // Skip CRIU's own clone3 call.
+    ptrace::set_registers(criu, &Registers { orig_rax: NO_SYSCALL, ..clone_registers })?;
     next_syscall_stop(criu)?;
 
-    let criu = CloneTracee { pid: criu, clone: clone_registers };
-    let helper = criu.fork(libc::SYS_clone, [word(libc::CLONE_PTRACE | libc::SIGCHLD), 0])?;
-    helper.enter(main, shares)?;
+    let criu = CloneTracee { pid: criu, clone_registers };
+    let traced_fork_flags = to_register(libc::CLONE_PTRACE | libc::SIGCHLD);
+    let same_stack = 0;
+    let helper = criu.fork(libc::SYS_clone, [traced_fork_flags, same_stack])?;
+    helper.join_namespaces(main, shares)?;
     let init = helper.clone_sibling()?;
-    criu.reap(&helper)?;
+    criu.kill_and_reap(&helper)?;
 
     // Make both sides see what the skipped call would have returned: 0 in the child, and the
     // child's PID in the parent.
     init.set_clone_result(0, original_mask)?;
     ptrace::detach(init.pid)?;
-    criu.set_clone_result(word(init.pid), original_mask)?;
+    criu.set_clone_result(to_register(init.pid), original_mask)?;
     // CRIU writes `uid_map` and `gid_map`: one call for each.
     fake_id_map_write(criu.pid)?;
     fake_id_map_write(criu.pid)?;
@@ -134,7 +141,7 @@ fn await_clone(criu: i32) -> io::Result<Registers> {
     loop {
         let call = next_syscall_stop(criu)?;
         if is_syscall_with_errno(&call, libc::SYS_clone3, libc::ENOSYS)
-            && flags(criu, &call)? & word(libc::CLONE_NEWUSER) != 0
+            && flags(criu, &call)? & to_register(libc::CLONE_NEWUSER) != 0
         {
             return Ok(call);
         }
@@ -178,7 +185,7 @@ fn flags(pid: i32, clone: &Registers) -> io::Result<u64> {
     Ok(u64::from_ne_bytes(bytes))
 }
 
-fn word(value: i32) -> u64 {
+fn to_register(value: i32) -> u64 {
     u64::from(value.cast_unsigned())
 }
 
@@ -187,59 +194,58 @@ fn word(value: i32) -> u64 {
 struct CloneTracee {
     pid: i32,
     /// CRIU's registers at its original clone3 call.
-    clone: Registers,
+    clone_registers: Registers,
 }
 
 impl CloneTracee {
-    fn enter(&self, main: i32, shares: SharedNamespaces) -> io::Result<()> {
-        let process = word(self.call(libc::SYS_pidfd_open, [word(main), 0])?);
-        self.call(libc::SYS_setns, [process, word(shares.namespaces())])?;
+    fn join_namespaces(&self, main: i32, shares: SharedNamespaces) -> io::Result<()> {
+        let process = to_register(self.call(libc::SYS_pidfd_open, [to_register(main), 0])?);
+        self.call(libc::SYS_setns, [process, to_register(shares.namespaces())])?;
         self.call(libc::SYS_close, [process, 0]).map(drop)
     }
 
     /// Repeats CRIU's clone3 call without `CLONE_NEWUSER`. The new process is a sibling of this
     /// tracee (`CLONE_PARENT`).
     fn clone_sibling(&self) -> io::Result<Self> {
-        let kept = flags(self.pid, &self.clone)? & !word(libc::CLONE_NEWUSER);
-        let flags = kept | word(libc::CLONE_PARENT | libc::CLONE_PTRACE);
+        let kept = flags(self.pid, &self.clone_registers)? & !to_register(libc::CLONE_NEWUSER);
+        let flags = kept | to_register(libc::CLONE_PARENT | libc::CLONE_PTRACE);
         let memory = open_memory(self.pid)?;
-        memory.write_all_at(&flags.to_ne_bytes(), self.clone.rdi)?;
+        memory.write_all_at(&flags.to_ne_bytes(), self.clone_registers.rdi)?;
         // With `CLONE_PARENT`, the exit signal is inherited and `exit_signal` must be zero.
-        memory.write_all_at(&[0; 8], self.clone.rdi + EXIT_SIGNAL_OFFSET)?;
-        self.fork(libc::SYS_clone3, [self.clone.rdi, self.clone.rsi])
+        memory.write_all_at(&[0; 8], self.clone_registers.rdi + EXIT_SIGNAL_OFFSET)?;
+        self.fork(libc::SYS_clone3, [self.clone_registers.rdi, self.clone_registers.rsi])
     }
 
     fn fork(&self, number: i64, arguments: [u64; 2]) -> io::Result<Self> {
         let pid = self.call(number, arguments)?;
         ptrace::await_stop(pid)?;
-        Ok(Self { pid, clone: self.clone })
+        Ok(Self { pid, clone_registers: self.clone_registers })
     }
 
     /// Kills and reaps a child of this tracee. The parent can reap it only after the tracer has
     /// seen it exit.
-    fn reap(&self, child: &Self) -> io::Result<()> {
+    fn kill_and_reap(&self, child: &Self) -> io::Result<()> {
         kill(Pid::from_raw(child.pid), Signal::SIGKILL)?;
         waitpid(Pid::from_raw(child.pid), Some(WaitPidFlag::__WALL))?;
-        self.call(libc::SYS_wait4, [word(child.pid), 0]).map(drop)
+        self.call(libc::SYS_wait4, [to_register(child.pid), 0]).map(drop)
     }
 
     /// Makes the ptraced process execute a syscall with two arguments, and returns its result.
     /// Arguments three to five are zero.
     fn call(&self, number: i64, [rdi, rsi]: [u64; 2]) -> io::Result<i32> {
-        // Rewind to the `syscall` instruction, so that it runs again with the new registers. An
-        // `orig_rax` of -1 keeps the kernel from restarting the previous syscall.
-        let rip = self.clone.rip - SYSCALL_BYTES;
+        // Rewind to the `syscall` instruction, so that it runs again with the new registers.
+        let rip = self.clone_registers.rip - SYSCALL_BYTES;
         let rax = number.cast_unsigned();
         let call = Registers {
             rip,
             rax,
-            orig_rax: u64::MAX,
+            orig_rax: NO_SYSCALL,
             rdi,
             rsi,
             rdx: 0,
             r10: 0,
             r8: 0,
-            ..self.clone
+            ..self.clone_registers
         };
         ptrace::set_registers(self.pid, &call)?;
         // The tracee stops twice: on entry to the syscall, and on exit with the result.
@@ -255,7 +261,7 @@ impl CloneTracee {
     fn set_clone_result(&self, result: u64, mask: SignalMask) -> io::Result<()> {
         ptrace::set_registers(
             self.pid,
-            &Registers { rax: result, orig_rax: u64::MAX, ..self.clone },
+            &Registers { rax: result, orig_rax: NO_SYSCALL, ..self.clone_registers },
         )?;
         ptrace::set_signal_mask(self.pid, mask)
     }

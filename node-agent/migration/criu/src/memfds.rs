@@ -72,10 +72,18 @@ pub fn make_external(
         Ok(())
     })?;
 
-    // Turn their open files into regular files, then the descriptors and mappings of those files.
+    convert_uses(images, &key_of_id)?;
+    Ok(attributes_by_key)
+}
+
+/// Turns the open files of the memfds in `key_of_id` into regular files, and then the descriptors
+/// and mappings of those files.
+fn convert_uses(images: &Path, key_of_id: &BTreeMap<u64, u64>) -> Result<(), ImagePatchError> {
     let mut converted_file_ids = BTreeSet::new();
     ImageFile::load(images.join("files.img"))?.edit_each(|file| {
-        converted_file_ids.extend(convert_file(file, &key_of_id)?);
+        if let Some(id) = convert_file(file, key_of_id)? {
+            converted_file_ids.insert(id);
+        }
         Ok(())
     })?;
 
@@ -89,7 +97,7 @@ pub fn make_external(
         })?;
     }
 
-    Ok(attributes_by_key)
+    Ok(())
 }
 
 fn attributes(inode: &MemfdInode<'_>) -> Result<MemfdAttributes, MalformedMessage> {

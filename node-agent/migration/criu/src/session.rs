@@ -220,7 +220,7 @@ impl CriuSession {
         command.arg("swrk").arg(theirs.as_raw_fd().to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr.try_clone()?);
         setup.inherit.push(theirs);
-        sys::prepare(&mut command, setup);
+        sys::set_up_before_exec(&mut command, setup);
 
         let child = command.spawn()?;
         let process = pidfd(child.id().cast_signed())?;
@@ -353,9 +353,9 @@ impl CriuSession {
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let Some(socket) = &self.socket else { return Ok(None) };
 
-        let [has_message, _] =
-            wait_either(socket, &self.process).context("wait for CRIU's response")?;
         // A message that CRIU sent before exiting is still received.
+        let [has_message, _has_exited] =
+            wait_either(socket, &self.process).context("wait for CRIU's response")?;
         if !has_message {
             return Ok(None);
         }

@@ -71,9 +71,9 @@ impl ChildSetup {
         if let Some(cgroups) = &self.cgroups {
             // A new cgroup namespace is rooted at the current cgroups, so join the wanted roots
             // briefly. Return to the original cgroups even if `unshare` fails.
-            enter(&cgroups.root_procs)?;
+            join_cgroups(&cgroups.root_procs)?;
             let unshared = unshare(CloneFlags::CLONE_NEWCGROUP);
-            enter(&cgroups.original_procs)?;
+            join_cgroups(&cgroups.original_procs)?;
             unshared?;
         }
 
@@ -87,8 +87,8 @@ impl ChildSetup {
                 MsFlags::MS_REC | MsFlags::MS_SLAVE,
                 None::<&str>,
             )?;
-            for mount in &self.mounts {
-                mount.perform()?;
+            for child_mount in &self.mounts {
+                child_mount.create()?;
             }
             if let Some(jail) = &self.jail {
                 jail.enter()?;
@@ -100,7 +100,7 @@ impl ChildSetup {
 }
 
 impl ChildMount {
-    fn perform(&self) -> io::Result<()> {
+    fn create(&self) -> io::Result<()> {
         let source = self.source.as_c_str();
         let target = self.target.as_c_str();
         if let Some(kind) = self.kind.as_deref() {
@@ -123,7 +123,7 @@ impl ChildMount {
 
 /// Moves the calling process into the cgroups with these `cgroup.procs` files. The kernel
 /// interprets "0" as the writing process.
-fn enter(procs_files: &[OwnedFd]) -> io::Result<()> {
+fn join_cgroups(procs_files: &[OwnedFd]) -> io::Result<()> {
     for procs_file in procs_files {
         write(procs_file, b"0")?;
     }
@@ -131,7 +131,7 @@ fn enter(procs_files: &[OwnedFd]) -> io::Result<()> {
 }
 
 /// Makes the child process of `command` perform `setup` before exec.
-pub(crate) fn prepare(command: &mut Command, setup: ChildSetup) {
+pub(crate) fn set_up_before_exec(command: &mut Command, setup: ChildSetup) {
     // SAFETY: the closure runs in the forked child and calls only `perform`, which makes system
     // calls on data that was allocated before the fork: it allocates nothing, takes no lock and
     // reads no environment.

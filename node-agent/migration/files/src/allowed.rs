@@ -52,22 +52,35 @@ impl TreePolicy {
             | EntryKind::Unknown => {}
         }
 
-        // The group of a plain file isn't checked, because a log or CRIU image may have inherited
-        // it from a directory on the source node.
-        let mut ids = [entry.uid]
-            .into_iter()
-            .chain((self.purpose != TreePurpose::PlainFiles).then_some(entry.gid));
-        if let Some(id) = ids.find(|id| !self.owners.iter().any(|range| range.contains(id))) {
+        if let Some(id) = self.forbidden_owner(entry) {
             return Some(format!(
                 "is owned by ID {id}, which is outside the container's ID ranges"
             ));
         }
 
-        let attribute = entry.attributes.iter().find(|attribute| !self.allows(entry, attribute))?;
-        Some(format!("has the forbidden extended attribute {}", attribute.name.escape_ascii()))
+        let forbidden =
+            entry.attributes.iter().find(|attribute| !self.allows_attribute(entry, attribute));
+        forbidden.map(|attribute| {
+            format!("has the forbidden extended attribute {}", attribute.name.escape_ascii())
+        })
     }
 
-    fn allows(&self, entry: &Entry, Attribute { name, value }: &Attribute) -> bool {
+    /// Returns the entry's UID or GID if it is outside the permitted ranges.
+    fn forbidden_owner(&self, entry: &Entry) -> Option<u32> {
+        let is_permitted = |id: u32| self.owners.iter().any(|range| range.contains(&id));
+        if !is_permitted(entry.uid) {
+            return Some(entry.uid);
+        }
+
+        // The group of a plain file isn't checked, because a log or CRIU image may have inherited
+        // it from a directory on the source node.
+        if self.purpose != TreePurpose::PlainFiles && !is_permitted(entry.gid) {
+            return Some(entry.gid);
+        }
+        None
+    }
+
+    fn allows_attribute(&self, entry: &Entry, Attribute { name, value }: &Attribute) -> bool {
         let is_overlaid =
             self.purpose == TreePurpose::Layer && entry.kind() == EntryKind::Directory;
         match name.as_slice() {

@@ -14,7 +14,8 @@ use crate::create::{remove_node, reopen, set_metadata, set_times};
 use crate::error::{TreeApplyError, failed, invalid_stream};
 use crate::inodes::Numbering;
 use crate::record::{
-    BLOCK_BYTES, Block, End, Entry, EntryKind, Hole, Remove, TreeRecord, path_of, split_checked,
+    BLOCK_BYTES, Block, End, Entry, EntryKind, Hole, Remove, TreeRecord, entry_name, path_of,
+    split_checked,
 };
 use crate::root::{ParentCache, TreeRoot, parent};
 use crate::tree::TreeModel;
@@ -86,10 +87,10 @@ impl<'a> RoundApplier<'a> {
         match record {
             TreeRecord::Start(_) => return invalid_stream("duplicate start record"),
             TreeRecord::Reserve(entry) => self.numbering.reserve(&entry, self.max_bytes)?,
-            TreeRecord::Remove(remove) => self.remove(&remove)?,
-            TreeRecord::Entry(entry) => self.entry(entry)?,
-            TreeRecord::Block(block) => self.block(&block)?,
-            TreeRecord::Hole(hole) => self.hole(hole)?,
+            TreeRecord::Remove(remove) => self.apply_remove(&remove)?,
+            TreeRecord::Entry(entry) => self.apply_entry(entry)?,
+            TreeRecord::Block(block) => self.apply_block(&block)?,
+            TreeRecord::Hole(hole) => self.apply_hole(hole)?,
             TreeRecord::End(end) => {
                 self.finish()?;
                 return Ok(Some(end));
@@ -100,7 +101,7 @@ impl<'a> RoundApplier<'a> {
     }
 
     /// Applies a `Remove` record, which names a file or an empty directory.
-    fn remove(&mut self, remove: &Remove) -> Result<(), TreeApplyError> {
+    fn apply_remove(&mut self, remove: &Remove) -> Result<(), TreeApplyError> {
         self.close_file()?;
         let (_, name) = split_checked(&remove.path)?;
         let Some((kind, removed_inode)) = self.tree.remove(&remove.path) else {
@@ -127,21 +128,20 @@ impl<'a> RoundApplier<'a> {
 
     /// Applies an `Entry` record: creates its path, or updates the file that is already there. A
     /// regular file stays open for the `Block` and `Hole` records that follow.
-    fn entry(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+    fn apply_entry(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
         self.close_file()?;
         self.summary.entries += 1;
-        check(&entry)?;
+        validate_metadata(&entry)?;
 
         // The empty path is the tree's root, which always exists.
         if entry.path.is_empty() {
-            let is_directory = entry.kind() == EntryKind::Directory;
-            return if is_directory {
-                self.apply_metadata(entry)
-            } else {
-                invalid_stream("the root is not a directory")
-            };
+            if entry.kind() != EntryKind::Directory {
+                return invalid_stream("the root is not a directory");
+            }
+            return self.apply_metadata(entry);
         }
 
+        // This rejects a path that could lead out of the tree.
         split_checked(&entry.path)?;
         // On a tmpfs, the directory in which reserved inodes wait exists on disk but not in the
         // model. Requiring a known parent keeps the sender from creating files in it.
@@ -151,31 +151,39 @@ impl<'a> RoundApplier<'a> {
             return invalid_stream("entry in a directory that does not exist");
         }
 
-        // `None` means that the path doesn't exist yet.
-        let existing_is_compatible =
-            self.tree.node(&entry.path).map(|(_, node)| node.is_compatible(&entry));
-        match (existing_is_compatible, entry.kind()) {
-            (Some(false), _) => {
-                invalid_stream("entry conflicts with an existing one that was not removed")
-            }
-            (_, EntryKind::Unknown) => invalid_stream("unknown entry type"),
-            (Some(true), EntryKind::HardLink) => invalid_stream("hard link path already exists"),
-            (Some(true), EntryKind::File) => self.reopen(entry),
-            (Some(true), _) => self.apply_metadata(entry),
-            (None, _) if !self.tree.has_capacity(&entry.path) => Err(TreeApplyError::TooMany),
-            (None, EntryKind::HardLink) => self.link(&entry),
-            (None, EntryKind::File) => self.create(entry),
-            (None, _) => {
+        match self.tree.node(&entry.path) {
+            None => self.create_entry(entry),
+            Some((_, node)) if node.is_compatible(&entry) => self.update_entry(entry),
+            Some(_) => invalid_stream("entry conflicts with an existing one that was not removed"),
+        }
+    }
+
+    fn create_entry(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+        match entry.kind() {
+            EntryKind::Unknown => invalid_stream("unknown entry type"),
+            _ if !self.tree.has_capacity(&entry.path) => Err(TreeApplyError::TooMany),
+            EntryKind::HardLink => self.create_hard_link(&entry),
+            EntryKind::File => self.create_file(entry),
+            _ => {
                 self.create_node(&entry)?;
                 self.apply_metadata(entry)
             }
         }
     }
 
+    fn update_entry(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+        match entry.kind() {
+            EntryKind::Unknown => invalid_stream("unknown entry type"),
+            EntryKind::HardLink => invalid_stream("hard link path already exists"),
+            EntryKind::File => self.reopen_file(entry),
+            _ => self.apply_metadata(entry),
+        }
+    }
+
     /// Applies the metadata of a received directory entry without changing its content. A
     /// directory's modification time is deferred to the end of the transfer round.
     fn apply_metadata(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
-        let (parent, name) = self.locate(&entry.path)?;
+        let (parent, name) = self.parent_and_name(&entry.path)?;
         set_metadata(parent, name, &entry)?;
         if entry.kind() == EntryKind::Directory {
             let times = Entry { attributes: Vec::new(), ..entry.clone() };
@@ -184,12 +192,12 @@ impl<'a> RoundApplier<'a> {
             set_times(parent, name, &entry)?;
         }
 
-        self.tree.put(&entry, BlockChecksums::default());
+        self.tree.insert_or_update(&entry, BlockChecksums::default());
         Ok(())
     }
 
     /// Creates `entry.path` as a hard link to `entry.target`, a file that was received earlier.
-    fn link(&mut self, entry: &Entry) -> Result<(), TreeApplyError> {
+    fn create_hard_link(&mut self, entry: &Entry) -> Result<(), TreeApplyError> {
         let (_, target_name) = split_checked(&entry.target)?;
         let Some((id, node)) = self.tree.node(&entry.target) else {
             return invalid_stream("hard link target does not exist");
@@ -201,7 +209,7 @@ impl<'a> RoundApplier<'a> {
         let target_directory = self.root.directory(&path_of(parent(&entry.target)));
         let target_directory = target_directory
             .map_err(|cause| failed("open directory", parent(&entry.target), cause))?;
-        let (parent, name) = self.locate(&entry.path)?;
+        let (parent, name) = self.parent_and_name(&entry.path)?;
 
         // Without AT_SYMLINK_FOLLOW, this links to a symlink itself and not to its target.
         linkat(&target_directory, target_name, parent, name, AtFlags::empty())
@@ -211,12 +219,12 @@ impl<'a> RoundApplier<'a> {
         Ok(())
     }
 
-    fn create(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+    fn create_file(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
         let Some(blocks) = BlockChecksums::with_block_size(entry.block_bytes) else {
             return invalid_stream("invalid block size");
         };
         self.create_node(&entry)?;
-        let (parent, name) = self.locate(&entry.path)?;
+        let (parent, name) = self.parent_and_name(&entry.path)?;
         let fd = reopen(parent, name, &entry)?;
         self.open(fd, entry, blocks)
     }
@@ -226,8 +234,8 @@ impl<'a> RoundApplier<'a> {
         self.numbering.create(open_parent(&mut self.parent, self.root, &entry.path)?, name, entry)
     }
 
-    fn reopen(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
-        let (parent, name) = self.locate(&entry.path)?;
+    fn reopen_file(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+        let (parent, name) = self.parent_and_name(&entry.path)?;
         let fd = reopen(parent, name, &entry)?;
         let blocks = self.tree.take_blocks(&entry.path).unwrap_or_default();
         if blocks.block_size() != entry.block_bytes {
@@ -250,7 +258,7 @@ impl<'a> RoundApplier<'a> {
         Ok(())
     }
 
-    fn block(&mut self, block: &Block<'_>) -> Result<(), TreeApplyError> {
+    fn apply_block(&mut self, block: &Block<'_>) -> Result<(), TreeApplyError> {
         let Some(file) = &mut self.open else {
             return invalid_stream("file data without a preceding file entry");
         };
@@ -271,7 +279,7 @@ impl<'a> RoundApplier<'a> {
         Ok(())
     }
 
-    fn hole(&mut self, hole: Hole) -> Result<(), TreeApplyError> {
+    fn apply_hole(&mut self, hole: Hole) -> Result<(), TreeApplyError> {
         let Some(file) = &mut self.open else {
             return invalid_stream("file data without a preceding file entry");
         };
@@ -290,12 +298,12 @@ impl<'a> RoundApplier<'a> {
     /// Finishes the file being received, if any: applies its metadata and records its disk usage.
     fn close_file(&mut self) -> Result<(), TreeApplyError> {
         let Some(OpenFile { fd, entry, blocks, .. }) = self.open.take() else { return Ok(()) };
-        let (parent, name) = self.locate(&entry.path)?;
+        let (parent, name) = self.parent_and_name(&entry.path)?;
         set_metadata(parent, name, &entry)?;
         set_times(parent, name, &entry)?;
 
         let stat = fstat(&fd).map_err(|cause| failed("stat", &entry.path, cause))?;
-        let id = self.tree.put(&entry, blocks);
+        let id = self.tree.insert_or_update(&entry, blocks);
         self.tree
             .set_stored_bytes(id, u64::try_from(stat.st_blocks).unwrap_or(0) * STAT_BLOCK_BYTES);
 
@@ -309,7 +317,7 @@ impl<'a> RoundApplier<'a> {
         }
 
         for (path, entry) in std::mem::take(&mut self.directories) {
-            let (parent, name) = self.locate(&path)?;
+            let (parent, name) = self.parent_and_name(&path)?;
             set_times(parent, name, &entry)?;
         }
 
@@ -317,8 +325,11 @@ impl<'a> RoundApplier<'a> {
     }
 
     /// Returns the open parent directory of `path`, and the last path component.
-    fn locate<'p>(&mut self, path: &'p [u8]) -> Result<(&OwnedFd, &'p OsStr), TreeApplyError> {
-        let name = if path.is_empty() { OsStr::new(".") } else { split_checked(path)?.1 };
+    fn parent_and_name<'p>(
+        &mut self,
+        path: &'p [u8],
+    ) -> Result<(&OwnedFd, &'p OsStr), TreeApplyError> {
+        let name = entry_name(path)?;
         Ok((open_parent(&mut self.parent, self.root, path)?, name))
     }
 }
@@ -360,6 +371,11 @@ impl OpenFile {
             at += written as u64;
         }
 
+        self.add_to_checksums(block);
+        Ok(())
+    }
+
+    fn add_to_checksums(&mut self, block: &Block<'_>) {
         let mut data = block.data;
         let mut at = block.offset;
         while !data.is_empty() {
@@ -371,14 +387,12 @@ impl OpenFile {
             data = rest;
             at += piece.len() as u64;
         }
-
-        Ok(())
     }
 }
 
 /// Validates the metadata common to all received file types: extended attributes, mode, mtime and
 /// owner.
-fn check(entry: &Entry) -> Result<(), TreeApplyError> {
+fn validate_metadata(entry: &Entry) -> Result<(), TreeApplyError> {
     let mut names = BTreeSet::new();
     if !entry.attributes.iter().all(|attribute| names.insert(&attribute.name)) {
         return invalid_stream("duplicate extended attribute");

@@ -37,7 +37,9 @@ pub(super) fn of_tree(root: &TreeRoot, prefix: &str, with_inodes: bool) -> io::R
                 sums.add_item(&format!("the identity of {label}"), identity(&directory, name)?)?;
             }
 
-            pending.extend((kind == FileType::Directory).then_some(path));
+            if kind == FileType::Directory {
+                pending.push(path);
+            }
         }
     }
 
@@ -74,7 +76,8 @@ fn add_entry(
             | OFlags::NOATIME
             | OFlags::CLOEXEC;
         let file = File::from(openat(directory, name, flags, Mode::empty())?);
-        sums.add_file(label, &file, 0..size(&stat), 0)?;
+        let whole_file = 0..size(&stat);
+        sums.add_file(label, &file, whole_file, 0)?;
     } else if kind == FileType::Symlink {
         let target = readlinkat(directory, name, Vec::new())?;
         sums.add_item(label, format!("a link to {}", target.as_bytes().escape_ascii()))?;

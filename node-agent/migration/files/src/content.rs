@@ -78,18 +78,16 @@ impl FileDiff<'_> {
 
             // Skip ahead to the next window that has data. Everything before it is a hole.
             let data_start = self.next_data(at)?;
-            let window_start = if data_start == self.size {
-                data_start
-            } else {
-                data_start - data_start % WINDOW_BYTES
-            };
-            self.emit_hole(at..window_start, emit)?;
-            if window_start == self.size {
+            if data_start == self.size {
+                self.emit_hole(at..self.size, emit)?;
                 break;
             }
+            let window_start = data_start - data_start % WINDOW_BYTES;
+            self.emit_hole(at..window_start, emit)?;
 
             let window_end = self.size.min(window_start + WINDOW_BYTES);
-            let Some(pieces) = self.read(window_start..window_end, data_start)? else {
+            let Some(pieces) = self.read_window(window_start..window_end, data_start)? else {
+                // The file has shrunk.
                 return Ok(CompareOutcome::Partial { left_bytes: self.size - window_start });
             };
             self.send_window(window_start..window_end, &pieces, emit)?;
@@ -122,7 +120,7 @@ impl FileDiff<'_> {
     /// Reads the data extents in the file range `window` into the buffer, each at its offset within
     /// the window, and returns their file ranges. `data_start` is where the first one begins.
     /// Returns `None` if the file has shrunk.
-    fn read(
+    fn read_window(
         &mut self,
         window: Range<u64>,
         data_start: u64,
@@ -140,7 +138,7 @@ impl FileDiff<'_> {
 
             let mut at = begin;
             while at < end {
-                let unfilled = index(at - window.start)..index(end - window.start);
+                let unfilled = buffer_range(&(at..end), &window);
                 match pread(self.file, &mut self.buffer[unfilled], at)? {
                     0 => return Ok(None),
                     got => at += got as u64,
@@ -156,44 +154,55 @@ impl FileDiff<'_> {
 
     /// Compares the blocks in the file range `window` with the target node's checksums, and sends
     /// the changed ones.
-    /// `pieces` are the window's data extents, which `read` has put into the buffer.
+    /// `pieces` are the window's data extents, which `read_window` has put into the buffer.
     fn send_window(
         &mut self,
         window: Range<u64>,
         pieces: &[Range<u64>],
         emit: &mut Emit<'_>,
     ) -> Result<(), FrameError> {
-        let buffer_range =
-            |piece: &Range<u64>| index(piece.start - window.start)..index(piece.end - window.start);
-        let mut runs = Runs::default();
-        for block_index in self.blocks.index_of(window.start)..=self.blocks.index_of(window.end - 1)
-        {
-            let block = clipped(&self.blocks.range(block_index), &window);
-            let pieces =
-                pieces.iter().map(|piece| clipped(piece, &block)).filter(|piece| !piece.is_empty());
-            let pieces: Vec<_> = pieces.collect();
-            let contents: Vec<_> = pieces
-                .iter()
-                .map(|piece| (piece.start, &self.buffer[buffer_range(piece)]))
-                .collect();
-            let had_data = self.blocks.has_data(block_index);
-            // `replace` stores the block's new checksum, and returns whether it changed.
-            if self.blocks.replace(block_index, &contents) {
-                runs.block(&block, &pieces, had_data);
-            }
-        }
-
-        for (run, range) in &runs.0 {
+        let changed = self.update_checksums(&window, pieces);
+        for (run, range) in &changed.0 {
             let offset = range.start;
             let record = match run {
                 Run::Data => {
-                    TreeRecord::Block(Block { offset, data: &self.buffer[buffer_range(range)] })
+                    let data = &self.buffer[buffer_range(range, &window)];
+                    TreeRecord::Block(Block { offset, data })
                 }
                 Run::Hole => TreeRecord::Hole(Hole { offset, length: range.end - range.start }),
             };
             emit(&record)?;
         }
         Ok(())
+    }
+
+    /// Stores the new checksum of each block in `window`, and returns the ranges to send for those
+    /// that have changed. `pieces` are the window's data extents.
+    fn update_checksums(&mut self, window: &Range<u64>, pieces: &[Range<u64>]) -> Runs {
+        let mut changed = Runs::default();
+        let first_block = self.blocks.index_of(window.start);
+        let last_block = self.blocks.index_of(window.end - 1);
+
+        for block_index in first_block..=last_block {
+            let block = clipped(&self.blocks.range(block_index), window);
+            let block_pieces: Vec<_> = pieces
+                .iter()
+                .map(|piece| clipped(piece, &block))
+                .filter(|piece| !piece.is_empty())
+                .collect();
+            let contents: Vec<_> = block_pieces
+                .iter()
+                .map(|piece| (piece.start, &self.buffer[buffer_range(piece, window)]))
+                .collect();
+
+            let had_data = self.blocks.has_data(block_index);
+            let has_changed = self.blocks.replace(block_index, &contents);
+            if has_changed {
+                changed.add_block(&block, &block_pieces, had_data);
+            }
+        }
+
+        changed
     }
 }
 
@@ -209,18 +218,18 @@ struct Runs(Vec<(Run, Range<u64>)>);
 
 impl Runs {
     /// Adds the data extents of a changed file block to the ranges to send. If the target node's
-    /// copy has data in the block (`had`), also adds the holes between them.
-    fn block(&mut self, block: &Range<u64>, pieces: &[Range<u64>], had: bool) {
+    /// copy has data in the block (`had_data`), also adds the holes between them.
+    fn add_block(&mut self, block: &Range<u64>, pieces: &[Range<u64>], had_data: bool) {
         let mut at = block.start;
         for piece in pieces {
-            if had {
+            if had_data {
                 self.add(Run::Hole, at..piece.start);
             }
             self.add(Run::Data, piece.clone());
             at = piece.end;
         }
 
-        if had {
+        if had_data {
             self.add(Run::Hole, at..block.end);
         }
     }
@@ -251,9 +260,10 @@ fn clipped(range: &Range<u64>, to: &Range<u64>) -> Range<u64> {
     range.start.max(to.start)..range.end.min(to.end)
 }
 
-/// Converts an offset within the file chunk being read to a buffer index.
-fn index(offset: u64) -> usize {
-    usize::try_from(offset).unwrap_or(usize::MAX)
+/// Returns where the file range `range` is in the buffer that holds `window`.
+fn buffer_range(range: &Range<u64>, window: &Range<u64>) -> Range<usize> {
+    let index = |offset: u64| usize::try_from(offset - window.start).unwrap_or(usize::MAX);
+    index(range.start)..index(range.end)
 }
 
 #[cfg(test)]

@@ -108,6 +108,8 @@ impl<R: Read> FrameReader<R> {
         self.fill(&mut header)?;
         let [l0, l1, l2, l3, c0, c1, c2, c3] = header;
         let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
+        let expected_crc = u32::from_le_bytes([c0, c1, c2, c3]);
+
         // Only the final frame is empty.
         if length == 0 {
             self.check_digest()?;
@@ -126,7 +128,7 @@ impl<R: Read> FrameReader<R> {
         self.fill(&mut payload)?;
         self.payload = payload;
 
-        if crc32fast::hash(&self.payload) != u32::from_le_bytes([c0, c1, c2, c3]) {
+        if crc32fast::hash(&self.payload) != expected_crc {
             return Err(FrameError::Checksum { bytes: payload_offset });
         }
 

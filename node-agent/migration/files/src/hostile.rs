@@ -70,7 +70,7 @@ fn apply_expecting_error(stream: &[u8]) -> TreeApplyError {
 }
 
 #[track_caller]
-fn check_entries(entries: Vec<Entry>, expected: &str) {
+fn assert_entries_fail(entries: Vec<Entry>, expected: &str) {
     let error = apply_expecting_error(&after_root(entries));
     let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
     assert!(format!("{error} {cause}").contains(expected), "{error} {cause}");
@@ -93,20 +93,32 @@ fn reserved_inodes_count_against_the_size_limit() {
 #[test]
 fn rejects_path_traversal() {
     for path in ["../outside/file", "/etc/passwd", "a/../../outside/x", "..", ".", "a//b"] {
-        check_entries(vec![entry(EntryKind::Directory, "a"), entry(EntryKind::File, path)], "path");
+        assert_entries_fail(
+            vec![entry(EntryKind::Directory, "a"), entry(EntryKind::File, path)],
+            "path",
+        );
     }
 }
 
 #[test]
 fn never_writes_through_symlinks() {
     let link_to_outside = || link_to(EntryKind::Symlink, "out", "../outside");
-    check_entries(vec![link_to_outside(), entry(EntryKind::File, "out/new")], "open directory out");
-    check_entries(vec![link_to_outside(), entry(EntryKind::File, "out")], "conflicts with");
-    check_entries(vec![link_to_outside(), entry(EntryKind::Directory, "out")], "conflicts with");
+    assert_entries_fail(
+        vec![link_to_outside(), entry(EntryKind::File, "out/new")],
+        "open directory out",
+    );
+    assert_entries_fail(vec![link_to_outside(), entry(EntryKind::File, "out")], "conflicts with");
+    assert_entries_fail(
+        vec![link_to_outside(), entry(EntryKind::Directory, "out")],
+        "conflicts with",
+    );
 
     let link_to_outside_file = || link_to(EntryKind::Symlink, "file", "../outside/file");
-    check_entries(vec![link_to_outside_file(), entry(EntryKind::File, "file")], "conflicts with");
-    check_entries(
+    assert_entries_fail(
+        vec![link_to_outside_file(), entry(EntryKind::File, "file")],
+        "conflicts with",
+    );
+    assert_entries_fail(
         vec![link_to_outside(), link_to(EntryKind::HardLink, "mine", "out/file")],
         "target does not exist",
     );
@@ -114,7 +126,7 @@ fn never_writes_through_symlinks() {
     // Symlinks within the tree aren't followed either, because they could be retargeted later.
     let within =
         vec![entry(EntryKind::Directory, "dir"), link_to(EntryKind::Symlink, "way", "dir")];
-    check_entries(
+    assert_entries_fail(
         [within, vec![entry(EntryKind::File, "way/file")]].concat(),
         "open directory way",
     );
@@ -168,12 +180,15 @@ fn rejects_entries_a_container_cannot_create() {
 
 #[test]
 fn hard_links_stay_inside() {
-    check_entries(vec![link_to(EntryKind::HardLink, "mine", "../outside/file")], "path");
-    check_entries(vec![link_to(EntryKind::HardLink, "mine", "nothing")], "target does not exist");
-    check_entries(vec![link_to(EntryKind::HardLink, "mine", "")], "path");
+    assert_entries_fail(vec![link_to(EntryKind::HardLink, "mine", "../outside/file")], "path");
+    assert_entries_fail(
+        vec![link_to(EntryKind::HardLink, "mine", "nothing")],
+        "target does not exist",
+    );
+    assert_entries_fail(vec![link_to(EntryKind::HardLink, "mine", "")], "path");
 
     let directory = entry(EntryKind::Directory, "dir");
-    check_entries(
+    assert_entries_fail(
         vec![directory, link_to(EntryKind::HardLink, "mine", "dir")],
         "link to a directory",
     );
@@ -194,33 +209,39 @@ fn hard_link_to_symlink_is_not_followed() {
 
 #[test]
 fn rejects_invalid_entries() {
-    check_entries(vec![entry(EntryKind::File, "missing/file")], "open directory missing");
-    check_entries(vec![entry(EntryKind::File, "a"), entry(EntryKind::Fifo, "a")], "conflicts with");
-    check_entries(
+    assert_entries_fail(vec![entry(EntryKind::File, "missing/file")], "open directory missing");
+    assert_entries_fail(
+        vec![entry(EntryKind::File, "a"), entry(EntryKind::Fifo, "a")],
+        "conflicts with",
+    );
+    assert_entries_fail(
         vec![entry(EntryKind::File, "a"), link_to(EntryKind::HardLink, "a", "a")],
         "conflicts with",
     );
 
     let link_to_b = link_to(EntryKind::Symlink, "a", "b");
     let link_to_c = link_to(EntryKind::Symlink, "a", "c");
-    check_entries(vec![link_to_b, link_to_c], "conflicts with");
-    check_entries(vec![entry(EntryKind::Unknown, "what")], "unknown entry type");
-    check_entries(vec![entry(EntryKind::File, "")], "root is not a directory");
-    check_entries(vec![Entry { uid: u32::MAX, ..entry(EntryKind::File, "a") }], "invalid UID");
-    check_entries(vec![Entry { mode: 0o100_644, ..entry(EntryKind::File, "a") }], "mode");
-    check_entries(
+    assert_entries_fail(vec![link_to_b, link_to_c], "conflicts with");
+    assert_entries_fail(vec![entry(EntryKind::Unknown, "what")], "unknown entry type");
+    assert_entries_fail(vec![entry(EntryKind::File, "")], "root is not a directory");
+    assert_entries_fail(
+        vec![Entry { uid: u32::MAX, ..entry(EntryKind::File, "a") }],
+        "invalid UID",
+    );
+    assert_entries_fail(vec![Entry { mode: 0o100_644, ..entry(EntryKind::File, "a") }], "mode");
+    assert_entries_fail(
         vec![Entry { block_bytes: 4, ..entry(EntryKind::File, "a") }],
         "invalid block size",
     );
 
     let other_blocks = Entry { block_bytes: 2 * BLOCK, ..entry(EntryKind::File, "a") };
-    check_entries(
+    assert_entries_fail(
         vec![entry(EntryKind::File, "a"), other_blocks],
         "block size of an existing file",
     );
 
     let attribute = Attribute { name: b"user.a".to_vec(), value: vec![] };
-    check_entries(
+    assert_entries_fail(
         vec![Entry {
             attributes: vec![attribute.clone(), attribute],
             ..entry(EntryKind::File, "a")
@@ -230,7 +251,7 @@ fn rejects_invalid_entries() {
 }
 
 #[track_caller]
-fn check_records(records: Vec<TreeRecord<'_>>, expected: &str) {
+fn assert_records_fail(records: Vec<TreeRecord<'_>>, expected: &str) {
     let error = apply_expecting_error(&stream(records)).to_string();
     assert!(error.contains(expected), "{error}");
 }
@@ -243,31 +264,34 @@ fn rejects_invalid_record_sequences() {
     let hole = |offset, length| TreeRecord::Hole(Hole { offset, length });
     let remove = |path: &str| TreeRecord::Remove(Remove { path: path.into() });
     let end = || TreeRecord::End(End { digest: vec![0; 32] });
-    check_records(vec![], "empty");
-    check_records(vec![root()], "missing start record");
-    check_records(vec![TreeRecord::Start(Start { format: 99, round: 0 })], "format 99");
-    check_records(vec![TreeRecord::Start(Start { format: FORMAT, round: 1 })], "received round 1");
-    check_records(vec![start(), root()], "missing end record");
-    check_records(vec![start(), end()], "missing root");
-    check_records(vec![start(), root(), end()], "differs");
-    check_records(vec![start(), root(), end(), root()], "after the end record");
-    check_records(vec![start(), root(), start()], "duplicate start");
-    check_records(vec![start(), root(), block(0, 1)], "without a preceding file");
-    check_records(vec![start(), root(), hole(0, 1)], "without a preceding file");
-    check_records(
+    assert_records_fail(vec![], "empty");
+    assert_records_fail(vec![root()], "missing start record");
+    assert_records_fail(vec![TreeRecord::Start(Start { format: 99, round: 0 })], "format 99");
+    assert_records_fail(
+        vec![TreeRecord::Start(Start { format: FORMAT, round: 1 })],
+        "received round 1",
+    );
+    assert_records_fail(vec![start(), root()], "missing end record");
+    assert_records_fail(vec![start(), end()], "missing root");
+    assert_records_fail(vec![start(), root(), end()], "differs");
+    assert_records_fail(vec![start(), root(), end(), root()], "after the end record");
+    assert_records_fail(vec![start(), root(), start()], "duplicate start");
+    assert_records_fail(vec![start(), root(), block(0, 1)], "without a preceding file");
+    assert_records_fail(vec![start(), root(), hole(0, 1)], "without a preceding file");
+    assert_records_fail(
         vec![start(), root(), file(), remove("file"), block(0, 1)],
         "without a preceding file",
     );
-    check_records(vec![start(), root(), file(), block(8, 3)], "beyond");
-    check_records(vec![start(), root(), file(), block(u64::MAX, 3)], "beyond");
-    check_records(vec![start(), root(), file(), hole(8, u64::MAX)], "beyond");
-    check_records(vec![start(), root(), file(), block(4, 2), block(5, 1)], "out of order");
-    check_records(vec![start(), root(), file(), hole(4, 2), block(5, 1)], "out of order");
-    check_records(vec![start(), root(), file(), block(4, 0)], "out of order");
-    check_records(vec![start(), root(), remove("file")], "does not exist");
-    check_records(vec![start(), root(), remove("")], "empty component");
+    assert_records_fail(vec![start(), root(), file(), block(8, 3)], "beyond");
+    assert_records_fail(vec![start(), root(), file(), block(u64::MAX, 3)], "beyond");
+    assert_records_fail(vec![start(), root(), file(), hole(8, u64::MAX)], "beyond");
+    assert_records_fail(vec![start(), root(), file(), block(4, 2), block(5, 1)], "out of order");
+    assert_records_fail(vec![start(), root(), file(), hole(4, 2), block(5, 1)], "out of order");
+    assert_records_fail(vec![start(), root(), file(), block(4, 0)], "out of order");
+    assert_records_fail(vec![start(), root(), remove("file")], "does not exist");
+    assert_records_fail(vec![start(), root(), remove("")], "empty component");
 
-    check_records(vec![start(), root(), remove("../outside/file")], "component");
+    assert_records_fail(vec![start(), root(), remove("../outside/file")], "component");
 }
 
 #[test]
@@ -281,7 +305,7 @@ fn rejects_removal_of_non_empty_directory() {
     let remove = TreeRecord::Remove(Remove { path: b"a".to_vec() });
     let records =
         [start()].into_iter().chain(tree.map(TreeRecord::Entry)).chain([remove]).collect();
-    check_records(records, "remove a");
+    assert_records_fail(records, "remove a");
 }
 
 #[test]

@@ -81,7 +81,7 @@ impl Numbering {
             return invalid_stream("unexpected reservation of an inode");
         };
         if entry.inode <= *highest || entry.inode > TMPFS_INODE_MAX {
-            return Err(unavailable(entry));
+            return Err(inode_unavailable(entry));
         }
 
         *reserved_bytes += TMPFS_INODE_BYTES + entry.target.len() as u64;
@@ -109,11 +109,12 @@ impl Numbering {
         match self {
             Self::Any => create_node(parent, name, entry),
             // The lowest numbers are set aside for the files that overlayfs and a migration need.
-            Self::Ext4(_) if entry.inode < FIRST_CONTAINER_INODE => Err(unavailable(entry)),
+            Self::Ext4(_) if entry.inode < FIRST_CONTAINER_INODE => Err(inode_unavailable(entry)),
             Self::Ext4(goal) => create_at_goal(goal, parent, name, entry),
             Self::Listed(goal, inodes) => {
-                // `create_at_goal` rejects 0, so a path that isn't listed is an error.
-                let inode = inodes.get(&entry.path).copied().unwrap_or(0);
+                let Some(&inode) = inodes.get(&entry.path) else {
+                    return Err(TreeApplyError::Inode { path: path_of(&entry.path), inode: 0 });
+                };
                 create_at_goal(goal, parent, name, &Entry { inode, ..entry.clone() })
             }
             Self::Tmpfs { staging, .. } => {
@@ -126,10 +127,10 @@ impl Numbering {
                     RenameFlags::NOREPLACE,
                 );
 
-                if renamed.is_ok() && matches(parent, name, entry) {
+                if renamed.is_ok() && has_number_and_kind(parent, name, entry) {
                     Ok(())
                 } else {
-                    Err(unavailable(entry))
+                    Err(inode_unavailable(entry))
                 }
             }
         }
@@ -172,13 +173,13 @@ fn create_at_goal(
     entry: &Entry,
 ) -> Result<(), TreeApplyError> {
     if !(LOWEST_INODE..=u32::MAX.into()).contains(&entry.inode) {
-        return Err(unavailable(entry));
+        return Err(inode_unavailable(entry));
     }
     goal.set(entry.inode).map_err(TreeApplyError::InodeGoal)?;
 
     for _ in 0..GOAL_ATTEMPTS {
         create_node(parent, name, entry)?;
-        if matches(parent, name, entry) {
+        if has_number_and_kind(parent, name, entry) {
             return Ok(());
         }
 
@@ -186,11 +187,11 @@ fn create_at_goal(
         std::thread::sleep(GOAL_RETRY_DELAY);
     }
 
-    Err(unavailable(entry))
+    Err(inode_unavailable(entry))
 }
 
 /// Whether a file has the entry's number and type. A symlink must never pass for anything else.
-fn matches(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> bool {
+fn has_number_and_kind(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> bool {
     statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| {
         stat.st_ino == entry.inode && kind_of(FileType::from_raw_mode(stat.st_mode)) == entry.kind()
     })
@@ -203,6 +204,6 @@ fn remove_staging(root: &TreeRoot, staging: &OwnedFd) -> Result<(), Errno> {
     remove_node(root.fd(), STAGING_DIR.as_ref())
 }
 
-fn unavailable(entry: &Entry) -> TreeApplyError {
+fn inode_unavailable(entry: &Entry) -> TreeApplyError {
     TreeApplyError::Inode { path: path_of(&entry.path), inode: entry.inode }
 }

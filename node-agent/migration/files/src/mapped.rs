@@ -136,12 +136,14 @@ fn parse_shared_mapping(line: &[u8], pid: i32) -> Option<MappedFile> {
     let mut fields = line.splitn(6, |byte| *byte == b' ');
     let range = text(fields.next()?)?;
     let permissions = fields.next()?;
-    if permissions.get(3) != Some(&b's') {
+    let is_shared = permissions.get(3) == Some(&b's');
+    if !is_shared {
         return None;
     }
 
-    let (_, device, inode) = (fields.next()?, text(fields.next()?)?, text(fields.next()?)?);
-    let (major, minor) = device.split_once(':')?;
+    let _offset = fields.next()?;
+    let (major, minor) = text(fields.next()?)?.split_once(':')?;
+    let inode = text(fields.next()?)?;
     let parse_hex = |text| u32::from_str_radix(text, 16).ok();
     let device = makedev(parse_hex(major)?, parse_hex(minor)?);
     let path = fields.next().unwrap_or_default().trim_ascii_start();

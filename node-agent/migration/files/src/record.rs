@@ -243,6 +243,15 @@ pub(super) fn split_checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath>
     Ok((Path::new(OsStr::from_bytes(directory)), OsStr::from_bytes(name)))
 }
 
+/// Returns the name of a validated path within its parent directory, or `.` for the tree's root.
+pub(super) fn entry_name(path: &[u8]) -> Result<&OsStr, InvalidPath> {
+    if path.is_empty() {
+        return Ok(OsStr::new("."));
+    }
+    let (_, name) = split_checked(path)?;
+    Ok(name)
+}
+
 pub(crate) fn path_of(path: &[u8]) -> PathBuf {
     PathBuf::from(OsStr::from_bytes(path))
 }

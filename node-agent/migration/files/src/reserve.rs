@@ -37,7 +37,7 @@ impl Reservations {
 
     /// Returns the new files with numbers up to `highest` in ascending order, and counts them as
     /// created.
-    pub(super) fn advance(
+    pub(super) fn reserve_up_to(
         &mut self,
         root: &TreeRoot,
         highest: u64,
@@ -52,14 +52,16 @@ impl Reservations {
         // file was missed while being renamed. A frozen container needs only one scan.
         let mut previous_ctimes = None;
         for _ in 0..SCANS_MAX {
-            let ctimes = Some(search.scan(root)?);
-            if !is_live || ctimes == previous_ctimes {
+            let ctimes = search.scan(root)?;
+            if !is_live || previous_ctimes.as_ref() == Some(&ctimes) {
                 break;
             }
-            previous_ctimes = ctimes;
+            previous_ctimes = Some(ctimes);
         }
 
-        self.highest = search.found.last_key_value().map_or(self.highest, |(inode, _)| *inode);
+        if let Some((highest_found, _)) = search.found.last_key_value() {
+            self.highest = *highest_found;
+        }
         self.inodes.extend(search.found.keys());
         Ok(search.found.into_values().collect())
     }
@@ -90,18 +92,27 @@ impl Search {
                 }
                 usage.add(&path);
 
-                if self.visit(&directory, name, &path) == Ok(FileType::Directory) {
+                let kind = self.add_if_in_range(&directory, name, &path);
+                if kind == Ok(FileType::Directory) {
                     pending.push(path);
                 }
             }
 
-            directory_ctimes.extend(fstat(&directory).map(|stat| ctime_of(&stat)));
+            if let Ok(stat) = fstat(&directory) {
+                directory_ctimes.push(ctime_of(&stat));
+            }
         }
 
         Ok(directory_ctimes)
     }
 
-    fn visit(&mut self, directory: &OwnedFd, name: &OsStr, path: &[u8]) -> Result<FileType, Errno> {
+    /// Adds a file to `self.found` if its number is in the searched range, and returns its type.
+    fn add_if_in_range(
+        &mut self,
+        directory: &OwnedFd,
+        name: &OsStr,
+        path: &[u8],
+    ) -> Result<FileType, Errno> {
         // A descriptor keeps a symlink's number and target together.
         let file = openat(
             directory,

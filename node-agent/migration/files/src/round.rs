@@ -17,7 +17,7 @@ use crate::content::{CompareOutcome, ContentError, FileDiff};
 use crate::error::TreeSendError;
 use crate::frame::FrameWriter;
 use crate::mapped::MappedFiles;
-use crate::record::{Entry, EntryKind, Remove, TreeRecord, path_of, split_checked};
+use crate::record::{Entry, EntryKind, Remove, TreeRecord, entry_name, path_of};
 use crate::reserve::Reservations;
 use crate::root::{ParentCache, TreeRoot, parent};
 use crate::scan::{entry_from_stat, read_error};
@@ -62,6 +62,14 @@ struct SourceEntry<'a> {
     entry: Entry,
 }
 
+/// When a file's metadata record is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SendMetadata {
+    Always,
+    /// The target node has the metadata already, but changed content must follow such a record.
+    IfContentChanged,
+}
+
 impl<W: Write> RoundSender<'_, W> {
     /// Sends a record that removes `path` from the target node's copy of the directory tree.
     pub(super) fn remove(&mut self, path: Vec<u8>) -> Result<(), TreeSendError> {
@@ -102,7 +110,7 @@ impl<W: Write> RoundSender<'_, W> {
     /// Brings the target node's copy of `path` up to date: updates it in place, replaces it or
     /// creates it. Fails with `Changed` if the tree has changed too much since the scan for that.
     fn try_send(&mut self, path: &[u8]) -> Result<(), TreeSendError> {
-        if self.is_done(path) {
+        if self.was_sent_through_other_link(path) {
             return Ok(());
         }
 
@@ -116,7 +124,8 @@ impl<W: Write> RoundSender<'_, W> {
 
         let found = self.read_entry(path)?;
         if let Some((id, node)) = self.tree.node(path) {
-            let is_same_file = node.kind == EntryKind::Directory || self.is_same(id, &found.stat);
+            let is_same_file =
+                node.kind == EntryKind::Directory || self.is_same_inode(id, &found.stat);
             if is_same_file && node.is_compatible(&found.entry) {
                 return self.send_changes(found, id);
             }
@@ -135,34 +144,25 @@ impl<W: Write> RoundSender<'_, W> {
     }
 
     /// Whether another hard link to the same file was already sent in this transfer round.
-    fn is_done(&self, path: &[u8]) -> bool {
+    fn was_sent_through_other_link(&self, path: &[u8]) -> bool {
         let node = self.tree.node(path).filter(|(_, node)| node.kind != EntryKind::Directory);
         let stamp = node.and_then(|(id, _)| self.stamps.get(&id));
         stamp.is_some_and(|stamp| stamp.round == self.number)
     }
 
-    fn is_same(&self, id: NodeId, stat: &Stat) -> bool {
+    fn is_same_inode(&self, id: NodeId, stat: &Stat) -> bool {
         self.stamps.get(&id).is_some_and(|stamp| stamp.inode == stat.st_ino)
     }
 
     /// Reads the current metadata of `path`, and opens it if it is a regular file.
     fn read_entry<'p>(&mut self, path: &'p [u8]) -> Result<SourceEntry<'p>, TreeSendError> {
-        let name = if path.is_empty() { OsStr::new(".") } else { split_checked(path)?.1 };
+        let name = entry_name(path)?;
         let failed = |what| move |cause| read_error(what, path, cause);
         let directory = self
             .parent
             .open(self.root, path)
             .map_err(|cause| read_error("open directory", parent(path), cause))?;
-        let mut stat =
-            statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
-
-        let mut file = None;
-        if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
-            let opened = open_file(directory, name).map_err(failed("open"))?;
-            // Stat again, so that the metadata is that of the opened file.
-            stat = fstat(&opened).map_err(failed("stat"))?;
-            file = Some(opened);
-        }
+        let (stat, file) = stat_and_open(directory, name, path)?;
 
         let mut entry = entry_from_stat(path, &stat);
         // An inode number of zero lets the target choose. The root exists there already, so it
@@ -204,12 +204,14 @@ impl<W: Write> RoundSender<'_, W> {
         if is_hard_linked
             && let Some((id, existing_path)) = self.link_targets.get(&found.stat.st_ino)
         {
-            let id = *id;
-            let target = existing_path.clone();
-            self.tree.add_link(found.path, id);
-            let path = found.path.to_vec();
-            let kind = EntryKind::HardLink as i32;
-            return self.announce(&Entry { path, kind, target, ..Entry::default() });
+            let link = Entry {
+                path: found.path.to_vec(),
+                kind: EntryKind::HardLink as i32,
+                target: existing_path.clone(),
+                ..Entry::default()
+            };
+            self.tree.add_link(found.path, *id);
+            return self.send_metadata(&link);
         }
 
         self.check_inode_is_free(&found.entry)?;
@@ -220,7 +222,7 @@ impl<W: Write> RoundSender<'_, W> {
 
         let inode = found.stat.st_ino;
         let path = found.path;
-        let id = self.send_entry(found, blocks, true)?;
+        let id = self.send_entry(found, blocks, SendMetadata::Always)?;
         if is_hard_linked {
             self.link_targets.insert(inode, (id, path.to_vec()));
         }
@@ -254,65 +256,81 @@ impl<W: Write> RoundSender<'_, W> {
         let blocks = self.tree.blocks(id).cloned().unwrap_or_default();
         found.entry.block_bytes = blocks.block_size();
         // Changing children has updated the directory's mtime on the target, so always resend it.
-        let always =
-            found.entry.kind() == EntryKind::Directory || !self.tree.has_metadata(id, &found.entry);
-        self.send_entry(found, blocks, always)?;
+        let is_directory = found.entry.kind() == EntryKind::Directory;
+        let metadata = if is_directory || !self.tree.has_metadata(id, &found.entry) {
+            SendMetadata::Always
+        } else {
+            SendMetadata::IfContentChanged
+        };
+        self.send_entry(found, blocks, metadata)?;
         Ok(())
     }
 
     /// Sends a file's metadata and changed content, and records the new state of the target node's
-    /// copy. Unless `force_metadata`, the metadata is sent only if content changed.
+    /// copy.
     fn send_entry(
         &mut self,
         found: SourceEntry<'_>,
         mut blocks: BlockChecksums,
-        force_metadata: bool,
+        metadata: SendMetadata,
     ) -> Result<NodeId, TreeSendError> {
         let data_bytes_before = self.summary.data_bytes;
         let exists_on_target = self.tree.node(found.path).is_some();
-        if force_metadata {
-            self.announce(&found.entry)?;
+        let sends_metadata_first = metadata == SendMetadata::Always;
+        if sends_metadata_first {
+            self.send_metadata(&found.entry)?;
         }
+        let outcome = self.send_content(&found, &mut blocks, sends_metadata_first);
 
-        // Record what was sent even if reading fails midway, so that the model still matches the
+        // Record what was sent even if reading failed midway, so that the model still matches the
         // target node's copy. The error is returned afterwards.
-        let outcome = self.send_content(&found, &mut blocks, force_metadata);
-        let id = self.tree.put(&found.entry, blocks);
-        // A file is settled if any later change is sure to show in its timestamps. The next round
-        // rereads the others.
-        let mapped = self.mapped.contains(&found.stat, found.path);
-        let settled = ctime_of(&found.stat) < self.settled_before
-            && !mapped
-            && matches!(outcome, Ok(CompareOutcome::Complete));
-        let mut stamp = FileStamp::of(&found.stat, settled, self.number);
-        if let Ok(CompareOutcome::Partial { left_bytes }) = outcome {
-            stamp.left_bytes = left_bytes;
+        let id = self.tree.insert_or_update(&found.entry, blocks);
+        let mut stamp = self.stamp_after_send(&found, &outcome);
+        if exists_on_target {
+            stamp.resent_bytes = Some(self.summary.data_bytes - data_bytes_before);
         }
-
-        stamp.resent_bytes = exists_on_target.then(|| self.summary.data_bytes - data_bytes_before);
         self.stamps.insert(id, stamp);
+
         match outcome {
             Ok(_) => {}
             Err(ContentError::Read(cause)) => return Err(read_error("read", found.path, cause)),
             Err(ContentError::Send(cause)) => return Err(cause.into()),
         }
-
         self.check_unchanged(&found)?;
         Ok(id)
     }
 
-    fn announce(&mut self, entry: &Entry) -> Result<(), TreeSendError> {
+    /// Builds the stamp with which the next scan detects changes to a file that was just sent.
+    fn stamp_after_send(
+        &self,
+        found: &SourceEntry<'_>,
+        outcome: &Result<CompareOutcome, ContentError>,
+    ) -> FileStamp {
+        // A file is settled if any later change is sure to show in its timestamps. The next round
+        // rereads the others.
+        let is_settled = ctime_of(&found.stat) < self.settled_before
+            && !self.mapped.contains(&found.stat, found.path)
+            && matches!(outcome, Ok(CompareOutcome::Complete));
+
+        let mut stamp = FileStamp::of(&found.stat, is_settled, self.number);
+        if let Ok(CompareOutcome::Partial { left_bytes }) = outcome {
+            stamp.left_bytes = *left_bytes;
+        }
+        stamp
+    }
+
+    fn send_metadata(&mut self, entry: &Entry) -> Result<(), TreeSendError> {
         self.summary.entries += 1;
         Ok(self.out.record(&TreeRecord::Entry(entry.clone()))?)
     }
 
-    /// Sends a file's changed content, preceded by its metadata record unless that was already sent
-    /// (`announced`).
+    /// Sends a file's changed content, if any, preceded by its metadata record unless that was
+    /// already sent.
     fn send_content(
         &mut self,
         found: &SourceEntry<'_>,
         blocks: &mut BlockChecksums,
-        mut announced: bool,
+        mut is_metadata_sent: bool,
     ) -> Result<CompareOutcome, ContentError> {
         let Some(file) = &found.file else { return Ok(CompareOutcome::Complete) };
         let out = &mut self.out;
@@ -323,8 +341,9 @@ impl<W: Write> RoundSender<'_, W> {
         let mut send_time = Duration::ZERO;
 
         let mut emit = |record: &TreeRecord<'_>| {
-            let started = Instant::now();
-            if !std::mem::replace(&mut announced, true) {
+            let send_started = Instant::now();
+            if !is_metadata_sent {
+                is_metadata_sent = true;
                 summary.entries += 1;
                 out.record(&TreeRecord::Entry(found.entry.clone()))?;
             }
@@ -334,15 +353,15 @@ impl<W: Write> RoundSender<'_, W> {
             }
 
             let sent = out.record(record);
-            send_time += started.elapsed();
+            send_time += send_started.elapsed();
             sent
         };
 
         let size = found.entry.size;
         let buffer = &mut self.buffer;
-        let outcome =
-            FileDiff { file, size, blocks, buffer, should_continue: self.should_continue }
-                .send(&mut emit);
+        let mut diff =
+            FileDiff { file, size, blocks, buffer, should_continue: self.should_continue };
+        let outcome = diff.send(&mut emit);
         if matches!(outcome, Ok(CompareOutcome::Complete)) {
             self.reading.bytes = self.reading.bytes.saturating_add(size);
             self.reading.took += started.elapsed().saturating_sub(send_time);
@@ -371,6 +390,25 @@ impl<W: Write> RoundSender<'_, W> {
 
         Err(TreeSendError::Changed { path: path_of(found.path) })
     }
+}
+
+/// Returns the metadata of the entry `name`, and the open file if it is a regular one. `path` is
+/// for errors.
+fn stat_and_open(
+    directory: &OwnedFd,
+    name: &OsStr,
+    path: &[u8],
+) -> Result<(Stat, Option<OwnedFd>), TreeSendError> {
+    let stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)
+        .map_err(|cause| read_error("stat", path, cause))?;
+    if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+        return Ok((stat, None));
+    }
+
+    let file = open_file(directory, name).map_err(|cause| read_error("open", path, cause))?;
+    // Stat again, so that the metadata is that of the opened file.
+    let stat = fstat(&file).map_err(|cause| read_error("stat", path, cause))?;
+    Ok((stat, Some(file)))
 }
 
 /// Opens a regular file without updating its atime, and waits for any write in progress: that write

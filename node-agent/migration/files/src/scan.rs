@@ -86,63 +86,89 @@ impl TreeScan<'_> {
     /// Walks the tree from its root (the empty path), and returns what the next round must send.
     pub(super) fn run(mut self) -> Result<RoundPlan, TreeSendError> {
         let stat = self.root.stat().map_err(|cause| read_error("stat", b"", cause))?;
-        self.entry(Vec::new(), &stat);
+        self.plan_entry(Vec::new(), &stat);
 
         let mut pending = vec![Vec::new()];
         while let Some(path) = pending.pop() {
-            match self.directory(&path, &mut pending) {
+            match self.scan_directory(&path, &mut pending) {
                 Ok(()) => {}
                 // A running container may have removed or replaced the directory. Treat the entries
                 // that weren't seen as deleted.
                 Err(TreeSendError::Read { .. }) if self.live && !path.is_empty() => {
-                    self.remove_unseen(&path)
+                    self.plan_removal_of_unseen(&path)
                 }
                 Err(error) => return Err(error),
             }
         }
 
-        self.touch_directories();
-        // A scan of only the suspect paths may have skipped the file that a new hard link refers
-        // to. The caller then repeats the scan with every path.
-        let lacks_link_target = |inode: &u64| {
-            self.tree.has_inode(*inode) && !self.plan.link_targets.contains_key(inode)
-        };
-        self.plan.lacks_link_target =
-            self.suspects.is_some() && self.new_links.iter().any(lacks_link_target);
+        self.plan_changed_parents();
+        self.plan.lacks_link_target = self.has_skipped_link_target();
         Ok(self.plan)
     }
 
+    /// Whether a scan of only the suspect paths has skipped a known file that a new hard link
+    /// refers to. The caller must then repeat the scan with every path.
+    fn has_skipped_link_target(&self) -> bool {
+        let was_skipped = |inode: &u64| {
+            self.tree.has_inode(*inode) && !self.plan.link_targets.contains_key(inode)
+        };
+        self.suspects.is_some() && self.new_links.iter().any(was_skipped)
+    }
+
     /// Scans the entries of a directory, and adds its subdirectories to `pending`.
-    fn directory(&mut self, path: &[u8], pending: &mut Vec<Vec<u8>>) -> Result<(), TreeSendError> {
-        // If the directory still has the same entries, only its suspects (the children that may
-        // have changed) need a visit. `None` means that the whole directory must be listed.
+    fn scan_directory(
+        &mut self,
+        path: &[u8],
+        pending: &mut Vec<Vec<u8>>,
+    ) -> Result<(), TreeSendError> {
         let is_unchanged = !self.plan.send.contains(path)
             && self.stamp(path).is_some_and(|stamp| stamp.settled && !stamp.needs_listing);
-        let suspects = match &mut self.suspects {
-            Some(all_suspects) if is_unchanged => Some(all_suspects.take_children(path)),
-            _ => None,
-        };
-        if suspects.as_ref().is_some_and(BTreeSet::is_empty) {
+
+        // If the directory still has the same entries, only its suspects (the children that may
+        // have changed) need a visit.
+        if is_unchanged && let Some(suspects) = &mut self.suspects {
+            let children = suspects.take_children(path);
+            self.scan_suspects(path, children, pending)
+        } else {
+            self.scan_all_children(path, pending)
+        }
+    }
+
+    /// Scans only the given `children` of the directory at `path`.
+    fn scan_suspects(
+        &mut self,
+        path: &[u8],
+        children: BTreeSet<Vec<u8>>,
+        pending: &mut Vec<Vec<u8>>,
+    ) -> Result<(), TreeSendError> {
+        if children.is_empty() {
             return Ok(());
         }
 
         let failed = |cause| read_error("open directory", path, cause);
         let directory = self.root.directory(Path::new(OsStr::from_bytes(path))).map_err(failed)?;
-        if let Some(suspects) = suspects {
-            for child in suspects {
-                self.child(&directory, child, pending)?;
-            }
-            return Ok(());
+        for child in children {
+            self.scan_child(&directory, child, pending)?;
         }
+        Ok(())
+    }
 
+    /// Lists the directory at `path`, scans each entry, and plans to remove those that are gone.
+    fn scan_all_children(
+        &mut self,
+        path: &[u8],
+        pending: &mut Vec<Vec<u8>>,
+    ) -> Result<(), TreeSendError> {
+        let failed = |cause| read_error("open directory", path, cause);
+        let directory = self.root.directory(Path::new(OsStr::from_bytes(path))).map_err(failed)?;
         for name in names(&directory).map_err(failed)? {
             let name = name.map_err(failed)?;
-            self.child(&directory, joined(path, OsStr::from_bytes(name.as_bytes())), pending)?;
+            self.scan_child(&directory, joined(path, OsStr::from_bytes(name.as_bytes())), pending)?;
         }
-        self.remove_unseen(path);
+        self.plan_removal_of_unseen(path);
 
         // The next scan must list the directory again if its metadata differs from what was sent.
-        // `touch_directories` also demands that if entries were added or removed.
+        // `plan_changed_parents` also demands that if entries were added or removed.
         let stat = fstat(&directory).map_err(failed)?;
         if let Some(stamp) = self.stamp(path) {
             stamp.needs_listing = !stamp.matches(&stat);
@@ -150,7 +176,7 @@ impl TreeScan<'_> {
         Ok(())
     }
 
-    fn child(
+    fn scan_child(
         &mut self,
         directory: &OwnedFd,
         path: Vec<u8>,
@@ -165,7 +191,7 @@ impl TreeScan<'_> {
         if FileType::from_raw_mode(stat.st_mode).is_dir() {
             pending.push(path.clone());
         }
-        self.entry(path, &stat);
+        self.plan_entry(path, &stat);
         Ok(())
     }
 
@@ -173,7 +199,7 @@ impl TreeScan<'_> {
         self.stamps.get_mut(&self.tree.node(path)?.0)
     }
 
-    fn remove_unseen(&mut self, directory: &[u8]) {
+    fn plan_removal_of_unseen(&mut self, directory: &[u8]) {
         for path in self.tree.unseen_children(directory, self.generation) {
             self.remove(path);
         }
@@ -198,7 +224,7 @@ impl TreeScan<'_> {
         }
     }
 
-    fn entry(&mut self, path: Vec<u8>, stat: &Stat) {
+    fn plan_entry(&mut self, path: Vec<u8>, stat: &Stat) {
         self.tree.mark_seen(&path, self.generation);
         self.plan.highest_inode = self.plan.highest_inode.max(stat.st_ino);
         match self.classify(&path, stat) {
@@ -236,16 +262,18 @@ impl TreeScan<'_> {
         }
 
         if kind != EntryKind::Directory {
+            if stamp.inode != stat.st_ino {
+                return Finding::Replaced;
+            }
+
             // All hard links to an inode must share one node in the model. The first path that the
             // scan finds becomes the link target, and paths with another node are replaced.
-            let link_targets = &mut self.plan.link_targets;
-            let is_hard_linked = stat.st_nlink > 1;
-            if stamp.inode != stat.st_ino
-                || is_hard_linked
-                    && link_targets.entry(stat.st_ino).or_insert_with(|| (id, path.to_vec())).0
-                        != id
-            {
-                return Finding::Replaced;
+            if stat.st_nlink > 1 {
+                let link_target = self.plan.link_targets.entry(stat.st_ino);
+                let (first_id, _) = link_target.or_insert_with(|| (id, path.to_vec()));
+                if *first_id != id {
+                    return Finding::Replaced;
+                }
             }
         }
 
@@ -260,9 +288,9 @@ impl TreeScan<'_> {
         }
 
         // Expect as much change as when the file was last resent. Without that history, expect the
-        // whole file: `add_estimate` caps `u64::MAX` at its size.
+        // whole file.
         let changed_bytes =
-            if is_stat_unchanged { 0 } else { stamp.resent_bytes.unwrap_or(u64::MAX) };
+            if is_stat_unchanged { 0 } else { stamp.resent_bytes.unwrap_or(size(stat)) };
         self.add_estimate(stat, Some(changed_bytes.saturating_add(stamp.left_bytes)));
         Finding::Changed
     }
@@ -281,7 +309,7 @@ impl TreeScan<'_> {
 
     /// Plans to resend the parent directories of added and removed paths, because applying those
     /// changes overwrites their mtime on the target node.
-    fn touch_directories(&mut self) {
+    fn plan_changed_parents(&mut self) {
         let new = self.plan.send.iter().filter(|path| self.tree.node(path).is_none());
         let named = self.plan.remove.iter().chain(new).filter(|path| !path.is_empty());
         // Deduplicate: many paths share a parent.

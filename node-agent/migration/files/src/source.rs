@@ -68,7 +68,7 @@ pub struct TreeSender {
     scans: u32,
     /// Number of completed file transfer rounds.
     rounds: u32,
-    state: TreeState,
+    last_round_state: TreeState,
     reading: FileReadStats,
     poisoned: bool,
 }
@@ -102,7 +102,7 @@ impl TreeSender {
             table: None,
             scans: 0,
             rounds: 0,
-            state: TreeState::Live,
+            last_round_state: TreeState::Live,
             reading: FileReadStats::default(),
             poisoned: false,
         }
@@ -120,7 +120,7 @@ impl TreeSender {
         state: TreeState,
         pids: &[i32],
     ) -> Result<FileRoundStats, TreeSendError> {
-        self.round(out, state, pids, &|| true)
+        self.send_round(out, state, pids, &|| true)
     }
 
     /// Sends one file transfer round of a running container like [`TreeSender::send`], but stops
@@ -136,12 +136,12 @@ impl TreeSender {
         pids: &[i32],
         should_continue: &dyn Fn() -> bool,
     ) -> Result<FileRoundStats, TreeSendError> {
-        self.round(out, TreeState::Live, pids, should_continue)
+        self.send_round(out, TreeState::Live, pids, should_continue)
     }
 
     /// Scans the tree and sends one round: the start record, inode reservations, removals, new and
     /// changed files, and the digest of the resulting tree.
-    fn round(
+    fn send_round(
         &mut self,
         out: impl Write,
         state: TreeState,
@@ -149,29 +149,22 @@ impl TreeSender {
         should_continue: &dyn Fn() -> bool,
     ) -> Result<FileRoundStats, TreeSendError> {
         // Only success clears the flag: after an error, the model may not match the target's copy.
-        if std::mem::replace(&mut self.poisoned, true) {
+        if self.poisoned {
             return Err(TreeSendError::Poisoned);
         }
+        self.poisoned = true;
 
+        // A ctime, as seconds and nanoseconds.
         let settled_before = (now()? - SETTLE_SECONDS, 0);
         // List the mappings before any stat, so that writes through later mappings show in the
         // timestamps.
         let mapped =
             MappedFiles::of_processes(pids, self.root.device).map_err(TreeSendError::Mapped)?;
         let plan = self.scan(state, &mapped)?;
-        let mut out = FrameWriter::new(out);
-        let start = Start { format: FORMAT, round: self.rounds };
-        out.record(&TreeRecord::Start(start))?;
 
-        if self.root.tmpfs
-            && let Some(reservations) = &mut self.reservations
-        {
-            for entry in
-                reservations.advance(&self.root, plan.highest_inode, state == TreeState::Live)?
-            {
-                out.record(&TreeRecord::Reserve(entry))?;
-            }
-        }
+        let mut out = FrameWriter::new(out);
+        out.record(&TreeRecord::Start(Start { format: FORMAT, round: self.rounds }))?;
+        self.send_reservations(&mut out, plan.highest_inode, state)?;
 
         let mut round = RoundSender {
             root: &self.root,
@@ -204,10 +197,29 @@ impl TreeSender {
         out.record(&TreeRecord::End(End { digest: self.tree.digest() }))?;
         let stream_bytes = out.finish()?;
         self.rounds += 1;
-        self.state = state;
+        self.last_round_state = state;
         self.poisoned = false;
 
         Ok(FileRoundStats { stream_bytes, ..summary })
+    }
+
+    /// Has the target create the new inodes of a tmpfs, up to the number `highest_inode`. Does
+    /// nothing for other file systems, or if the files needn't keep their inode numbers.
+    fn send_reservations(
+        &mut self,
+        out: &mut FrameWriter<impl Write>,
+        highest_inode: u64,
+        state: TreeState,
+    ) -> Result<(), TreeSendError> {
+        if self.root.tmpfs
+            && let Some(reservations) = &mut self.reservations
+        {
+            let is_live = state == TreeState::Live;
+            for entry in reservations.reserve_up_to(&self.root, highest_inode, is_live)? {
+                out.record(&TreeRecord::Reserve(entry))?;
+            }
+        }
+        Ok(())
     }
 
     /// Computes content checksums of the whole directory tree, which must not be modified
@@ -269,14 +281,14 @@ impl TreeSender {
         mapped: &MappedFiles,
         suspects: Option<Suspects>,
     ) -> Result<RoundPlan, TreeSendError> {
-        let recheck = match (self.state, state) {
+        let recheck = if self.last_round_state == TreeState::Frozen && state == TreeState::Frozen {
             // The container hasn't run since the last round.
-            (TreeState::Frozen, TreeState::Frozen) => Recheck::Nothing,
-            // On a tmpfs, writes through a mapping never update the timestamps.
-            (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) if self.root.tmpfs => {
-                Recheck::Files
-            }
-            (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) => Recheck::Unsettled,
+            Recheck::Nothing
+        } else if self.root.tmpfs {
+            // Writes through a mapping never update the timestamps there.
+            Recheck::Files
+        } else {
+            Recheck::Unsettled
         };
 
         self.scans += 1;

@@ -127,12 +127,13 @@ impl TreeReceiver {
     /// differs from the source's. The receiver is unusable afterwards.
     pub fn apply(&mut self, source: impl Read) -> Result<FileRoundStats, TreeApplyError> {
         // Only success clears the flag, because an error leaves the round half applied.
-        if std::mem::replace(&mut self.poisoned, true) {
+        if self.poisoned {
             return Err(TreeApplyError::Poisoned);
         }
+        self.poisoned = true;
 
         let mut frames = FrameReader::new(source);
-        self.start(&mut frames)?;
+        self.read_start_record(&mut frames)?;
         let mut applier =
             RoundApplier::new(&self.root, &mut self.tree, &mut self.numbering, self.max_bytes);
         let mut end = None;
@@ -143,13 +144,9 @@ impl TreeReceiver {
             }
 
             let record = TreeRecord::decode(payload)?;
-            if let (TreeRecord::Entry(entry) | TreeRecord::Reserve(entry), Some(policy)) =
-                (&record, &self.policy)
-                && let Some(reason) = policy.violation(entry)
-            {
-                return Err(TreeApplyError::Forbidden { path: path_of(&entry.path), reason });
+            if let Some(policy) = &self.policy {
+                enforce_policy(policy, &record)?;
             }
-
             end = applier.apply_record(record)?;
         }
 
@@ -164,7 +161,7 @@ impl TreeReceiver {
         Ok(FileRoundStats { stream_bytes: frames.bytes(), ..summary })
     }
 
-    fn start(&self, frames: &mut FrameReader<impl Read>) -> Result<(), TreeApplyError> {
+    fn read_start_record(&self, frames: &mut FrameReader<impl Read>) -> Result<(), TreeApplyError> {
         let Some(payload) = frames.next()? else { return invalid_stream("stream is empty") };
         match TreeRecord::decode(payload)? {
             TreeRecord::Start(Start { format, .. }) if format != FORMAT => {
@@ -177,6 +174,16 @@ impl TreeReceiver {
             _ => invalid_stream("missing start record"),
         }
     }
+}
+
+/// Fails if `record` would create or change a file in a way that `policy` forbids.
+fn enforce_policy(policy: &TreePolicy, record: &TreeRecord<'_>) -> Result<(), TreeApplyError> {
+    if let TreeRecord::Entry(entry) | TreeRecord::Reserve(entry) = record
+        && let Some(reason) = policy.violation(entry)
+    {
+        return Err(TreeApplyError::Forbidden { path: path_of(&entry.path), reason });
+    }
+    Ok(())
 }
 
 /// Flushes a received directory tree to disk with `syncfs`, so that it survives a power failure.

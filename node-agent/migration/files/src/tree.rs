@@ -89,7 +89,7 @@ pub(super) struct TreeModel {
     /// The inode numbers that the nodes keep.
     inodes: HashSet<u64>,
     next_id: u64,
-    sum: u128,
+    digest_sum: u128,
     /// Total disk usage of all files.
     stored_bytes: u64,
 }
@@ -156,16 +156,16 @@ impl TreeModel {
 
     /// Creates or updates the modeled inode for the file `entry`. `blocks` are the checksums of its
     /// resulting content.
-    pub(super) fn put(&mut self, entry: &Entry, blocks: BlockChecksums) -> NodeId {
+    pub(super) fn insert_or_update(&mut self, entry: &Entry, blocks: BlockChecksums) -> NodeId {
         let id = match self.names.get(&entry.path) {
             Some(name) => name.node,
             None => self.create_node(entry),
         };
         if let Some(node) = self.nodes.get_mut(&id) {
-            self.sum = self.sum.wrapping_sub(node_digest(id, node));
+            self.digest_sum = self.digest_sum.wrapping_sub(node_digest(id, node));
             node.metadata_digest = entry_metadata_digest(entry);
             node.blocks = blocks;
-            self.sum = self.sum.wrapping_add(node_digest(id, node));
+            self.digest_sum = self.digest_sum.wrapping_add(node_digest(id, node));
         }
         id
     }
@@ -186,7 +186,7 @@ impl TreeModel {
             blocks: BlockChecksums::default(),
             stored_bytes: 0,
         };
-        self.sum = self.sum.wrapping_add(node_digest(id, &node));
+        self.digest_sum = self.digest_sum.wrapping_add(node_digest(id, &node));
         self.inodes.insert(entry.inode);
         self.nodes.insert(id, node);
         self.add_link(&entry.path, id);
@@ -198,7 +198,7 @@ impl TreeModel {
     pub(super) fn add_link(&mut self, path: &[u8], id: NodeId) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.link_count += 1;
-            self.sum = self.sum.wrapping_add(name_digest(path, id));
+            self.digest_sum = self.digest_sum.wrapping_add(name_digest(path, id));
             self.names.insert(path.to_vec(), Link { node: id, seen: 0 });
             self.load.add(path);
         }
@@ -209,7 +209,7 @@ impl TreeModel {
     pub(super) fn remove(&mut self, path: &[u8]) -> Option<(EntryKind, Option<NodeId>)> {
         let id = self.names.remove(path)?.node;
         self.load.remove(path);
-        self.sum = self.sum.wrapping_sub(name_digest(path, id));
+        self.digest_sum = self.digest_sum.wrapping_sub(name_digest(path, id));
 
         let node = self.nodes.get_mut(&id)?;
         node.link_count -= 1;
@@ -218,7 +218,7 @@ impl TreeModel {
             return Some((kind, None));
         }
 
-        self.sum = self.sum.wrapping_sub(node_digest(id, node));
+        self.digest_sum = self.digest_sum.wrapping_sub(node_digest(id, node));
         self.stored_bytes -= node.stored_bytes;
         self.inodes.remove(&node.inode);
         self.nodes.remove(&id);
@@ -237,20 +237,20 @@ impl TreeModel {
     }
 
     /// Takes a file's block checksums out of the directory tree model, to be updated and put back
-    /// with [`TreeModel::put`].
+    /// with [`TreeModel::insert_or_update`].
     pub(super) fn take_blocks(&mut self, path: &[u8]) -> Option<BlockChecksums> {
         let id = self.names.get(path)?.node;
         let node = self.nodes.get_mut(&id)?;
-        self.sum = self.sum.wrapping_sub(node_digest(id, node));
+        self.digest_sum = self.digest_sum.wrapping_sub(node_digest(id, node));
         let blocks = take(&mut node.blocks);
-        self.sum = self.sum.wrapping_add(node_digest(id, node));
+        self.digest_sum = self.digest_sum.wrapping_add(node_digest(id, node));
         Some(blocks)
     }
 
     /// The digest of the whole directory tree, which sender and receiver compare after each
     /// transfer round.
     pub(super) fn digest(&self) -> Vec<u8> {
-        [self.sum.to_le_bytes(), u128::from(self.next_id).to_le_bytes()].concat()
+        [self.digest_sum.to_le_bytes(), u128::from(self.next_id).to_le_bytes()].concat()
     }
 }
 
@@ -330,7 +330,7 @@ mod tests {
         let grown = |steps: &[(&str, u32)]| {
             let mut tree = TreeModel::default();
             for (path, mode) in steps {
-                tree.put(&file(path, *mode), BlockChecksums::for_file_size(0));
+                tree.insert_or_update(&file(path, *mode), BlockChecksums::for_file_size(0));
             }
             tree.digest()
         };
@@ -342,18 +342,18 @@ mod tests {
     #[test]
     fn hard_links_differ_from_copies() {
         let mut linked = TreeModel::default();
-        let id = linked.put(&file("a", 1), BlockChecksums::for_file_size(0));
+        let id = linked.insert_or_update(&file("a", 1), BlockChecksums::for_file_size(0));
         linked.add_link(b"b", id);
 
         let mut apart = TreeModel::default();
-        apart.put(&file("a", 1), BlockChecksums::for_file_size(0));
-        apart.put(&file("b", 1), BlockChecksums::for_file_size(0));
+        apart.insert_or_update(&file("a", 1), BlockChecksums::for_file_size(0));
+        apart.insert_or_update(&file("b", 1), BlockChecksums::for_file_size(0));
         assert_ne!(linked.digest(), apart.digest());
         assert_eq!(linked.remove(b"a"), Some((EntryKind::File, None)));
         assert_eq!(linked.remove(b"b"), Some((EntryKind::File, Some(id))));
         assert_eq!(linked.remove(b"b"), None);
 
-        assert_eq!(linked.sum, 0);
+        assert_eq!(linked.digest_sum, 0);
     }
 
     #[test]
@@ -371,8 +371,8 @@ mod tests {
     #[test]
     fn removal_frees_capacity() {
         let mut tree = TreeModel::default();
-        tree.put(&file("a", 1), BlockChecksums::for_file_size(0));
-        tree.put(&file("a", 2), BlockChecksums::for_file_size(0));
+        tree.insert_or_update(&file("a", 1), BlockChecksums::for_file_size(0));
+        tree.insert_or_update(&file("a", 2), BlockChecksums::for_file_size(0));
         tree.remove(b"a");
         assert_eq!((tree.load.names, tree.load.path_bytes), (0, 0));
     }
@@ -380,11 +380,11 @@ mod tests {
     #[test]
     fn content_affects_digest() {
         let mut tree = TreeModel::default();
-        tree.put(&file("a", 1), BlockChecksums::for_file_size(0));
+        tree.insert_or_update(&file("a", 1), BlockChecksums::for_file_size(0));
         let empty = tree.digest();
         let mut blocks = tree.take_blocks(b"a").unwrap();
         blocks.add(0, b"x");
-        tree.put(&file("a", 1), blocks);
+        tree.insert_or_update(&file("a", 1), blocks);
         assert_ne!(tree.digest(), empty);
     }
 }

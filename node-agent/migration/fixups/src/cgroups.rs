@@ -84,7 +84,7 @@ struct Subgroup {
 /// Fails if the container's cgroups can't be listed. A control file that can't be read is returned
 /// as unsupported instead.
 pub fn unsupported(freezer: &Freezer) -> io::Result<Option<PathBuf>> {
-    if owner(freezer)?.is_none() {
+    if delegated_root_uid(freezer)?.is_none() {
         return Ok(None);
     }
 
@@ -126,11 +126,11 @@ fn processes_beside_children(cgroups: &[(PathBuf, Vec<i32>)]) -> Option<PathBuf>
 
 /// Whether a container manages the cgroups below its own.
 pub fn is_delegated(freezer: &Freezer) -> bool {
-    !matches!(owner(freezer), Ok(None))
+    !matches!(delegated_root_uid(freezer), Ok(None))
 }
 
 /// Returns the host ID of the container's root user, if the cgroup is delegated to it.
-fn owner(freezer: &Freezer) -> io::Result<Option<u32>> {
+fn delegated_root_uid(freezer: &Freezer) -> io::Result<Option<u32>> {
     Ok(Some(fs::metadata(freezer.dir())?.uid()).filter(|uid| *uid != 0 && freezer.is_unified()))
 }
 
@@ -141,7 +141,7 @@ impl CgroupTree {
     /// Fails if a cgroup can't be read, or with `ERANGE` if one of its extended attributes, or
     /// their list, exceeds 256 bytes.
     pub fn record(freezer: &Freezer) -> io::Result<Self> {
-        let Some(root) = owner(freezer)? else { return Ok(Self::default()) };
+        let Some(root) = delegated_root_uid(freezer)? else { return Ok(Self::default()) };
 
         let mut subgroups = Vec::new();
         for (dir, pids) in cgroup::processes(freezer.dir())? {
@@ -160,26 +160,26 @@ impl CgroupTree {
             return Ok(());
         }
 
-        let root_uid = owner(freezer)
-            .and_then(|root_uid| root_uid.ok_or(io::ErrorKind::PermissionDenied.into()));
-        let root_uid =
-            root_uid.context("restore cgroups in a container without `systemd: true`")?;
+        let operation = "restore cgroups in a container without `systemd: true`";
+        let Some(root_uid) = delegated_root_uid(freezer).context(operation)? else {
+            return Err(OsError::new(operation, io::ErrorKind::PermissionDenied));
+        };
 
-        // The container's own cgroup must come first, and only there. It adds one to the limit.
-        if self.0.len() > cgroup::DESCENDANTS_MAX + 1 || self.0.iter().skip(1).any(Subgroup::is_top)
-        {
+        // The list starts with the container's own cgroup (the top), which is no descendant.
+        let descendants = &self.0[1..];
+        if descendants.len() > cgroup::DESCENDANTS_MAX || descendants.iter().any(Subgroup::is_top) {
             return Err(OsError::new(
                 "restore the container's cgroups",
                 io::ErrorKind::InvalidData,
             ));
         }
 
-        let create = |subgroup: &Subgroup| {
+        for subgroup in &self.0 {
             subgroup
                 .create(freezer.dir(), root_uid)
-                .context(format_args!("restore the cgroup /{}", subgroup.path.display()))
-        };
-        self.0.iter().try_for_each(create)
+                .context(format_args!("restore the cgroup /{}", subgroup.path.display()))?;
+        }
+        Ok(())
     }
 
     /// Returns the cgroup of the container's init, relative to the container's.
@@ -199,29 +199,27 @@ impl CgroupTree {
 
         let mut host_pids =
             processes(freezer).map_err(io::Error::other).context("list the restored processes")?;
-        let write_control_file = |subgroup: &Subgroup, name: &str, value: &str| {
-            fs::write(freezer.dir().join(&subgroup.path).join(name), value)
-                .context(format_args!("restore {name} of the cgroup /{}", subgroup.path.display()))
-        };
         for pid in host_pids.values() {
             arm_pressure_files(*pid).context("arm a pressure file")?;
         }
 
         let init_cgroup = self.of_init();
         for subgroup in self.0.iter().filter(|subgroup| subgroup.path != init_cgroup) {
-            let pids = subgroup.processes.iter().filter_map(|process| host_pids.remove(process));
-            for pid in pids {
-                write_control_file(subgroup, "cgroup.procs", &pid.to_string())?;
+            for container_pid in &subgroup.processes {
+                // Removing the entry moves a process only once, however often the record lists it.
+                if let Some(pid) = host_pids.remove(container_pid) {
+                    subgroup.write_control_file(freezer.dir(), "cgroup.procs", &pid.to_string())?;
+                }
             }
         }
 
         // The record is untrusted: write only known settings, and none to the container's own
         // cgroup, whose limits are the node's to set.
         for subgroup in self.0.iter().filter(|subgroup| !subgroup.is_top()) {
-            let settings =
-                SETTINGS.iter().filter_map(|(name, _)| subgroup.settings.get_key_value(*name));
-            for (name, value) in settings {
-                write_control_file(subgroup, name, value)?;
+            for (name, _default) in SETTINGS {
+                if let Some(value) = subgroup.settings.get(name) {
+                    subgroup.write_control_file(freezer.dir(), name, value)?;
+                }
             }
         }
 
@@ -248,6 +246,16 @@ fn read_subgroup(top: &Path, dir: &Path, pids: Vec<i32>, root: u32) -> io::Resul
 impl Subgroup {
     fn is_top(&self) -> bool {
         self.path.as_os_str().is_empty()
+    }
+
+    fn write_control_file(
+        &self,
+        container_cgroup: &Path,
+        name: &str,
+        value: &str,
+    ) -> Result<(), OsError> {
+        fs::write(container_cgroup.join(&self.path).join(name), value)
+            .context(format_args!("restore {name} of the cgroup /{}", self.path.display()))
     }
 
     /// Creates this cgroup with its owners, controllers and extended attributes. The container's

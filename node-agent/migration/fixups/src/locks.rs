@@ -105,9 +105,10 @@ pub enum LockError {
 pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     let mut found = Vec::new();
     for (container_pid, host_pid) in processes(freezer)? {
-        for fd in descriptors(host_pid, Path::is_absolute)
-            .context(format_args!("list the open files of process {host_pid}"))?
-        {
+        // Only the descriptors of files link to an absolute path, unlike those of pipes or sockets.
+        let file_fds = descriptors(host_pid, Path::is_absolute)
+            .context(format_args!("list the open files of process {host_pid}"))?;
+        for fd in file_fds {
             let locks = locks(host_pid, fd)?;
             let needs_birth_time = !locks.is_empty() && needs_birth_time(host_pid, fd)?;
             found.extend(locks.into_iter().map(|lock| HeldLock {

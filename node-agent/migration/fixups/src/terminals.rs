@@ -128,13 +128,11 @@ pub(crate) fn correct(
         return Ok(());
     }
 
-    let processes = inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &[]))?;
+    let read_without_descriptors = |pid| ProcessTerminals::read(pid, &[]);
+    let processes = inspect_processes(freezer.pids()?, read_without_descriptors)?;
     for terminal in terminals {
-        let Some((session, slave)) =
-            terminal.session.as_ref().zip(setup.slaves.get(&terminal.number))
-        else {
-            continue;
-        };
+        let Some(session) = &terminal.session else { continue };
+        let Some(slave) = setup.slaves.get(&terminal.number) else { continue };
 
         let corrections = plan::corrections(terminal.number, session, &processes);
         for (pid, request) in corrections.ok_or(TerminalError::Mismatch)? {

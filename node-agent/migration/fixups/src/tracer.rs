@@ -45,9 +45,9 @@ impl RestoreTracer {
         terminals: &[Terminal],
         zombies: &BTreeMap<i32, i32>,
     ) -> Result<Option<Self>, RestoreTraceError> {
-        let setup = TerminalSetup::new(terminals)?;
-        let exits = PendingExits::of(zombies);
-        if setup.is_done() && exits.is_done() {
+        let terminal_setup = TerminalSetup::new(terminals)?;
+        let zombie_exits = PendingExits::of(zombies);
+        if terminal_setup.is_done() && zombie_exits.is_done() {
             return Ok(None);
         }
 
@@ -59,7 +59,7 @@ impl RestoreTracer {
             // If a receiver is gone, the restore has already failed for another reason.
             let _sent =
                 seized_sender.send(ptrace::seize(init).and_then(|()| ptrace::interrupt(init)));
-            let _sent = result_sender.send(trace(setup, exits));
+            let _sent = result_sender.send(trace(terminal_setup, zombie_exits));
         })?;
         seized.recv().map_err(io::Error::other)??;
 
@@ -88,8 +88,8 @@ impl RestoreTracer {
 /// Handles the stops of all traced processes until the terminals are set up and no zombie's exit
 /// remains to be corrected. Returns the finished terminal setup.
 fn trace(
-    mut setup: TerminalSetup,
-    mut exits: PendingExits,
+    mut terminal_setup: TerminalSetup,
+    mut zombie_exits: PendingExits,
 ) -> Result<TerminalSetup, RestoreTraceError> {
     let mut container_pids = BTreeMap::new();
     loop {
@@ -99,24 +99,25 @@ fn trace(
         if stop == StopReason::Trap {
             container_pids.insert(pid, container_pid(pid)?);
             // A terminal setup follows forks by itself, once init has created the terminals.
-            if setup.is_done() {
+            if terminal_setup.is_done() {
                 ptrace::follow_forks(pid)?;
             }
         }
 
         // An unknown PID in the container becomes 0, which matches no process.
-        let process = container_pids.get(&pid).copied().flatten().map_or(0, u32::cast_signed);
+        let inner_pid = container_pids.get(&pid).copied().flatten().map_or(0, u32::cast_signed);
         if stop == StopReason::Syscall
             && let Some(call) = SyscallEntry::entered(pid)?
         {
-            setup.on_syscall(process, &call)?;
-            exits.on_syscall(process, &call)?;
+            terminal_setup.on_syscall(inner_pid, &call)?;
+            zombie_exits.on_syscall(inner_pid, &call)?;
         }
-        if setup.is_done() && exits.is_done() {
-            return Ok(setup);
+        if terminal_setup.is_done() && zombie_exits.is_done() {
+            return Ok(terminal_setup);
         }
 
-        let needs_stops = setup.needs_syscall_stops(process) || exits.needs_syscall_stops(process);
+        let needs_stops = terminal_setup.needs_syscall_stops(inner_pid)
+            || zombie_exits.needs_syscall_stops(inner_pid);
         let resume_mode = if needs_stops { ResumeMode::UntilSyscall } else { ResumeMode::Continue };
         // Pass on a signal that has stopped the process. Zero delivers none.
         let signal = if let StopReason::Signal(signal) = stop { signal } else { 0 };

@@ -100,10 +100,7 @@ pub fn handler_returns(pids: &[i32]) -> io::Result<HandlerReturns> {
 /// Returns the addresses in the vDSO to which a process's running signal handlers may return, by
 /// searching its stacks for signal frames. Deducts the searched bytes from `budget_bytes`.
 fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u64>> {
-    let mut handlers = KernelThread::get(pid)?.handler_flags()?;
-    handlers.retain(|signal, _| !FAULTS.contains(signal));
-    let all_use_signal_stack = handlers.values().all(|flags| flags & libc::SA_ONSTACK != 0);
-
+    let all_use_signal_stack = all_handlers_use_signal_stack(pid)?;
     let vdso = VdsoCode::of(pid)?;
     let mappings = mappings(pid)?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
@@ -120,33 +117,9 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
             continue;
         }
 
-        let tops = thread.stack_tops()?;
-        let mut stack = used_stack(stack_pointer, tops, &mappings);
-        // Search up to two stacks, because a handler on the signal stack may have interrupted
-        // another handler on the ordinary stack.
-        for _ in 0..2 {
-            let bytes = stack.end - stack.start;
-            if bytes > STACK_BYTES_MAX.min(*budget_bytes) {
-                // A stack that is too large to search may hold a frame. Report the vDSO's first
-                // address in its place, so that a target with another vDSO refuses the task.
-                addresses.extend(vdso.current.clone().next());
-                break;
-            }
-            *budget_bytes -= bytes;
-
-            let signal_frames = frames::search(&memory, stack)?;
-            for frame in &signal_frames {
-                if vdso.contains(frame.instruction_pointer) {
-                    addresses.insert(frame.instruction_pointer);
-                }
-            }
-
-            let Some(switching_frame) = signal_frames.iter().rfind(|frame| frame.switches_stack)
-            else {
-                break;
-            };
-            stack = used_stack(switching_frame.stack_pointer, tops, &mappings);
-        }
+        let stacks =
+            ThreadStacks { memory: &memory, mappings: &mappings, tops: thread.stack_tops()? };
+        stacks.add_vdso_returns(stack_pointer, &vdso, budget_bytes, &mut addresses)?;
     }
 
     if !addresses.is_empty() && vdso.original != vdso.current {
@@ -156,6 +129,64 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
         ));
     }
     Ok(addresses)
+}
+
+/// Whether all of a process's signal handlers, except those for [`FAULTS`], have `SA_ONSTACK`.
+fn all_handlers_use_signal_stack(pid: i32) -> io::Result<bool> {
+    let mut handlers = KernelThread::get(pid)?.handler_flags()?;
+    handlers.retain(|signal, _| !FAULTS.contains(signal));
+    Ok(handlers.values().all(|flags| flags & libc::SA_ONSTACK != 0))
+}
+
+/// What it takes to search the stacks of one thread.
+struct ThreadStacks<'a> {
+    memory: &'a File,
+    mappings: &'a [Range<u64>],
+    /// See [`KernelThread::stack_tops`].
+    tops: [u64; 3],
+}
+
+impl ThreadStacks<'_> {
+    /// Adds to `addresses` those in `vdso` to which the signal frames above `stack_pointer` return.
+    /// Deducts the searched bytes from `budget_bytes`.
+    fn add_vdso_returns(
+        &self,
+        stack_pointer: u64,
+        vdso: &VdsoCode,
+        budget_bytes: &mut u64,
+        addresses: &mut BTreeSet<u64>,
+    ) -> io::Result<()> {
+        let mut stack = used_stack(stack_pointer, self.tops, self.mappings);
+
+        // Search up to two stacks, because a handler on the signal stack may have interrupted
+        // another handler on the ordinary stack.
+        for _ in 0..2 {
+            let bytes = stack.end - stack.start;
+            if bytes > STACK_BYTES_MAX.min(*budget_bytes) {
+                // A stack that is too large to search may hold a frame. Report the vDSO's first
+                // address in its place, so that a target with another vDSO refuses the task.
+                if !vdso.current.is_empty() {
+                    addresses.insert(vdso.current.start);
+                }
+                break;
+            }
+            *budget_bytes -= bytes;
+
+            let signal_frames = frames::search(self.memory, stack)?;
+            for frame in &signal_frames {
+                if vdso.contains(frame.instruction_pointer) {
+                    addresses.insert(frame.instruction_pointer);
+                }
+            }
+
+            match signal_frames.iter().rfind(|frame| frame.switches_stack) {
+                Some(frame) => stack = used_stack(frame.stack_pointer, self.tops, self.mappings),
+                None => break,
+            }
+        }
+
+        Ok(())
+    }
 }
 
 fn mappings(pid: i32) -> io::Result<Vec<Range<u64>>> {

@@ -108,7 +108,7 @@ impl InterruptedCall {
 
     /// Returns what makes CRIU repeat the call. A poll gets the time that it had left at `now`.
     fn repetition(self, now: Duration) -> Option<RegisterWrites> {
-        let number = self.repeatable()?;
+        let number = self.repeatable_number()?;
         if number == libc::SYS_futex {
             return Some(vec![(libc::RAX, 0)]);
         }
@@ -140,64 +140,102 @@ impl InterruptedCall {
         // For such a sleep, the kernel saves a clock ID first. For a poll or a futex, it saves a
         // pointer.
         let has_saved_clock = self.saved[0] < PAGE_BYTES;
-        if !has_saved_clock || ![number, libc::SYS_restart_syscall].contains(&self.number) {
+        if !has_saved_clock || !self.may_be(number) {
             return None;
         }
 
-        let mut timespec = [[0; 8]; 2];
-        File::open(format!("/proc/{pid}/mem"))
-            .ok()?
-            .read_exact_at(timespec.as_flattened_mut(), request)
-            .ok()?;
-        let [seconds, nanoseconds] = timespec.map(u64::from_ne_bytes);
-        let duration =
-            Duration::from_secs(seconds).saturating_add(Duration::from_nanos(nanoseconds));
-
-        (duration.as_millis() <= REPEATED_TIMEOUT_MS_MAX.into())
-            .then(|| vec![(libc::ORIG_RAX, number), (libc::RAX, REPEAT)])
+        let duration = read_timespec(pid, request).ok()?;
+        if duration.as_millis() > u128::from(REPEATED_TIMEOUT_MS_MAX) {
+            return None;
+        }
+        Some(vec![(libc::ORIG_RAX, number), (libc::RAX, REPEAT)])
     }
 
-    /// Returns the call's number if it can be repeated. A sleep can if the kernel has written the
-    /// remaining time over the requested one, as sleep(3) has it do.
+    /// Returns the call's number if it can be repeated.
     ///
-    /// A call that has been continued before has lost its number, but its arguments match the saved
-    /// ones: a poll's descriptors and their count, a futex and its value, or a sleep's place for
-    /// the remainder.
-    fn repeatable(self) -> Option<i64> {
+    /// A call that has been continued before has lost its number, so it is recognized by comparing
+    /// its arguments with those that the kernel has saved.
+    fn repeatable_number(self) -> Option<i64> {
+        let number = if self.is_saved_poll() {
+            libc::SYS_poll
+        } else if self.is_saved_futex() {
+            libc::SYS_futex
+        } else {
+            self.repeatable_sleep()?
+        };
+        self.may_be(number).then_some(number)
+    }
+
+    /// Whether the call has this number, or has lost its own by being continued.
+    fn may_be(self, number: i64) -> bool {
+        self.number == number || self.number == libc::SYS_restart_syscall
+    }
+
+    /// For a poll, the kernel saves the descriptor array, and its length beside [`HAS_TIMEOUT`].
+    fn is_saved_poll(self) -> bool {
+        let [descriptors, count, ..] = self.arguments;
+        let [saved_descriptors, saved_count_and_flag, ..] = self.saved;
+
+        // Without descriptors or a timeout, a continued poll looks like a sleep.
+        let differs_from_sleep =
+            count > 0 || saved_count_and_flag == HAS_TIMEOUT || self.number == libc::SYS_poll;
+        differs_from_sleep
+            && saved_descriptors == descriptors
+            && saved_count_and_flag & !HAS_TIMEOUT == lower_half(count)
+    }
+
+    /// For a futex, the kernel saves its address, and then a word with the expected value in the
+    /// lower half and flags in the upper.
+    fn is_saved_futex(self) -> bool {
+        let [address, _operation, value, _timeout] = self.arguments;
+        let [saved_address, saved_value_and_flags, ..] = self.saved;
+
+        // A futex's flags are above 1, which tells them from a poll's timeout flag.
+        let has_futex_flags = upper_half(saved_value_and_flags) > 1;
+        has_futex_flags
+            && address >= PAGE_BYTES
+            && saved_address == address
+            && lower_half(saved_value_and_flags) == lower_half(value)
+    }
+
+    /// Returns the number of a sleep that can be repeated. It can if the kernel has written the
+    /// remaining time over the requested one, as sleep(3) has it do.
+    fn repeatable_sleep(self) -> Option<i64> {
         const HAS_REMAINDER: u64 = 1;
 
-        // `saved` is the union in the kernel's `struct restart_block`. Its first two words are,
-        // with the lower half of a word named first:
-        //
-        // poll:  [descriptor array,          count | has a timeout]
-        // futex: [futex address,             expected value | flags]
-        // sleep: [clock ID | HAS_REMAINDER,  pointer for the remainder]
-        let [first, second, third, fourth] = self.arguments;
-        // Without descriptors or a timeout, a continued poll looks like a sleep.
-        let can_tell_poll_from_sleep =
-            second > 0 || self.saved[1] == HAS_TIMEOUT || self.number == libc::SYS_poll;
-        let is_poll = can_tell_poll_from_sleep
-            && [self.saved[0], self.saved[1] & !HAS_TIMEOUT] == [first, second & 0xffff_ffff];
-        // A futex's flags are above 1, which tells them from a poll's timeout flag.
-        let is_futex = self.saved[0] == first
-            && self.saved[1] << 32 == third << 32
-            && self.saved[1] >> 32 > 1
-            && first >= PAGE_BYTES;
-        let remainder_pointer = (self.saved[0] >> 32 == HAS_REMAINDER).then_some(self.saved[1]);
+        // The kernel saves the clock ID beside that flag, and then the pointer for the remainder.
+        let [saved_clock_and_flag, saved_remainder, ..] = self.saved;
+        if upper_half(saved_clock_and_flag) != HAS_REMAINDER {
+            return None;
+        }
 
-        // A sleep qualifies only if its request and its remainder are the same pointer.
-        let number = if is_poll {
-            libc::SYS_poll
-        } else if is_futex {
-            libc::SYS_futex
-        } else if remainder_pointer == Some(second) {
-            (first == second).then_some(libc::SYS_nanosleep)?
-        } else {
-            (remainder_pointer == Some(fourth) && third == fourth)
-                .then_some(libc::SYS_clock_nanosleep)?
+        let (number, request) = match self.arguments {
+            [request, remainder, ..] if remainder == saved_remainder => {
+                (libc::SYS_nanosleep, request)
+            }
+            [_clock, _flags, request, remainder] if remainder == saved_remainder => {
+                (libc::SYS_clock_nanosleep, request)
+            }
+            _ => return None,
         };
-        [number, libc::SYS_restart_syscall].contains(&self.number).then_some(number)
+        (request == saved_remainder).then_some(number)
     }
+}
+
+/// Reads a `struct timespec` from a process's memory.
+fn read_timespec(pid: i32, address: u64) -> io::Result<Duration> {
+    let mut timespec = [[0; 8]; 2];
+    File::open(format!("/proc/{pid}/mem"))?.read_exact_at(timespec.as_flattened_mut(), address)?;
+    let [seconds, nanoseconds] = timespec.map(u64::from_ne_bytes);
+    Ok(Duration::from_secs(seconds).saturating_add(Duration::from_nanos(nanoseconds)))
+}
+
+fn lower_half(word: u64) -> u64 {
+    word & 0xffff_ffff
+}
+
+fn upper_half(word: u64) -> u64 {
+    word >> 32
 }
 
 #[cfg(test)]
@@ -230,7 +268,7 @@ mod tests {
         ] {
             let saved = [saved[0], saved[1], 0, 0];
             let call = InterruptedCall { number: libc::SYS_restart_syscall, arguments, saved };
-            assert_eq!(call.repeatable(), expected, "{case}");
+            assert_eq!(call.repeatable_number(), expected, "{case}");
         }
     }
 }

@@ -48,8 +48,8 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
         return Vec::new();
     }
 
-    let Ok(root) = directory(CWD, root, ResolveFlags::empty()) else { return Vec::new() };
-    find(&root, watched).paths
+    let Ok(root) = open_directory(CWD, root, ResolveFlags::empty()) else { return Vec::new() };
+    find_paths(&root, watched).paths
 }
 
 /// Returns the watched symlinks that lead nowhere. CRIU follows a symlink to restore its watch.
@@ -63,8 +63,11 @@ pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec
     let overlay_device = fdinfo_device(stat(root)?.st_dev);
     let mut watched = BTreeSet::new();
     for &pid in pids {
-        watched
-            .extend(watched_by(pid)?.into_iter().filter(|(device, _)| *device == overlay_device));
+        for (device, inode) in watched_by(pid)? {
+            if device == overlay_device {
+                watched.insert((device, inode));
+            }
+        }
     }
 
     let mut dangling_links = Vec::new();
@@ -73,13 +76,13 @@ pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec
     }
 
     for layer in layers {
-        let layer = directory(CWD, layer, ResolveFlags::empty())?;
+        let layer = open_directory(CWD, layer, ResolveFlags::empty())?;
         let device = fdinfo_device(fstat(&layer)?.st_dev);
         // overlayfs puts the layer's number into the upper half of an inode number. The lower half
         // is the file's number within that layer.
         let inodes = watched.iter().map(|(_, inode)| (device, inode & 0xffff_ffff)).collect();
 
-        let search = find(&layer, inodes);
+        let search = find_paths(&layer, inodes);
         if let Some(errno) = search.error {
             return Err(errno.into());
         }
@@ -122,7 +125,7 @@ fn leads_nowhere(root: &Path, path: &str) -> io::Result<bool> {
 /// Searches a container's root file system for the file with an inode number.
 pub fn path_of(root: &OwnedFd, inode: u64) -> Option<String> {
     let device = statat(root, ".", AtFlags::empty()).ok()?.st_dev;
-    find(root, [(fdinfo_device(device), inode)].into()).paths.pop()
+    find_paths(root, [(fdinfo_device(device), inode)].into()).paths.pop()
 }
 
 fn fdinfo_device(device: u64) -> u64 {
@@ -175,35 +178,43 @@ pub fn inode(line: &str) -> Option<Inode> {
 
 /// Opens a directory inside the container. `resolve` controls whether symlinks and mount points are
 /// followed.
-fn directory(at: impl AsFd, path: &Path, resolve: ResolveFlags) -> rustix::io::Result<OwnedFd> {
+fn open_directory(
+    at: impl AsFd,
+    path: &Path,
+    resolve: ResolveFlags,
+) -> rustix::io::Result<OwnedFd> {
     openat2(at, path, OFlags::NOATIME | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
 
 /// Searches the container's root filesystem breadth-first for the paths of the `wanted` inodes,
 /// until all are found.
-fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Search {
+fn find_paths(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Search {
     let stay_inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let mut search = Search::default();
     let mut pending = VecDeque::from([PathBuf::from(".")]);
-    // The total length of the queued paths, starting with that of ".".
-    let mut pending_bytes = 1;
+    // The total length of the queued paths. A directory that exceeds the limit isn't searched.
+    let mut pending_bytes = ".".len();
 
     while let Some(dir) = pending.pop_front() {
         pending_bytes -= dir.as_os_str().len();
-        let Some(open_dir) = search.check(directory(root, &dir, stay_inside)) else { continue };
-        let Some(entries) = search.check(Dir::read_from(&open_dir)) else { continue };
+        let Some(open_dir) = search.ok_or_record_error(open_directory(root, &dir, stay_inside))
+        else {
+            continue;
+        };
+        let Some(entries) = search.ok_or_record_error(Dir::read_from(&open_dir)) else { continue };
 
         for entry in entries {
-            let Some(entry) = search.check(entry) else { break };
+            let Some(entry) = search.ok_or_record_error(entry) else { break };
             let Ok(name) = entry.file_name().to_str() else { continue };
             if name == "." || name == ".." {
                 continue;
             }
 
             let stat = statat(&open_dir, name, AtFlags::SYMLINK_NOFOLLOW);
-            let Some(stat) = search.check(stat) else { continue };
+            let Some(stat) = search.ok_or_record_error(stat) else { continue };
             let path = dir.join(name);
-            if wanted.remove(&(fdinfo_device(stat.st_dev), stat.st_ino)) {
+            let was_wanted = wanted.remove(&(fdinfo_device(stat.st_dev), stat.st_ino));
+            if was_wanted {
                 // Turn `./a/b` into `/a/b`.
                 search.paths.push(path.to_string_lossy().trim_start_matches('.').to_owned());
             }
@@ -225,7 +236,7 @@ fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Search {
 
 impl Search {
     /// Returns the value of a step, or remembers why it failed.
-    fn check<T>(&mut self, result: rustix::io::Result<T>) -> Option<T> {
+    fn ok_or_record_error<T>(&mut self, result: rustix::io::Result<T>) -> Option<T> {
         if let Err(errno) = &result
             && !is_out_of_reach(*errno)
         {
@@ -280,8 +291,8 @@ mod tests {
         let watched: BTreeSet<Inode> =
             own.into_iter().filter(|(_, number)| *number == inode).collect();
         assert_eq!(watched.len(), 1);
-        let root = directory(CWD, dir.path(), ResolveFlags::empty()).unwrap();
-        assert_eq!(find(&root, watched).paths, ["/a/b"]);
+        let root = open_directory(CWD, dir.path(), ResolveFlags::empty()).unwrap();
+        assert_eq!(find_paths(&root, watched).paths, ["/a/b"]);
     }
 
     #[test]
@@ -306,9 +317,9 @@ mod tests {
     #[test]
     fn search_remembers_only_errors_that_hide_files() {
         let mut search = Search::default();
-        search.check::<()>(Err(Errno::NOENT));
+        search.ok_or_record_error::<()>(Err(Errno::NOENT));
         assert_eq!(search.error, None);
-        search.check::<()>(Err(Errno::IO));
+        search.ok_or_record_error::<()>(Err(Errno::IO));
         assert_eq!(search.error, Some(Errno::IO));
     }
 }

@@ -94,10 +94,10 @@ pub fn inspect(
         if let Some(report) = check_exited_main_thread(freezer)? {
             return Ok(report);
         }
-        let mut facts =
-            gather(init, freezer, SocketAccess::Duplicate(&sockets_to_duplicate(init)?))?;
+        let inodes = sockets_to_duplicate(init)?;
+        let mut facts = gather_quick_facts(init, freezer, SocketAccess::Duplicate(&inodes))?;
         add_slow_facts(&mut facts).map_err(|cause| PreflightError::Init { init, cause })?;
-        Ok(report(&facts, mounts))
+        Ok(build_report(&facts, mounts))
     })
 }
 
@@ -116,7 +116,7 @@ pub fn quick_inspect(
         return Ok(report);
     }
     let inodes = sockets_to_duplicate(init)?;
-    Ok(report(&gather(init, freezer, SocketAccess::Duplicate(&inodes))?, mounts))
+    Ok(build_report(&gather_quick_facts(init, freezer, SocketAccess::Duplicate(&inodes))?, mounts))
 }
 
 /// Like [`quick_inspect`], but without duplicating the container's sockets, so it misses the
@@ -132,7 +132,7 @@ pub fn inspect_passively(
     if let Some(report) = check_exited_main_thread(freezer)? {
         return Ok(report);
     }
-    Ok(report(&gather(init, freezer, SocketAccess::ByName)?, mounts))
+    Ok(build_report(&gather_quick_facts(init, freezer, SocketAccess::ByName)?, mounts))
 }
 
 fn sockets_to_duplicate(init: i32) -> Result<BTreeSet<u64>, PreflightError> {
@@ -182,8 +182,7 @@ fn scan_repeatedly(
 
 /// Builds the preflight report from a container's facts: its blockers, and the sizes that the
 /// target must have capacity for.
-fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
-    let sum = |of: fn(&ProcessFacts) -> u64| facts.processes.iter().map(of).sum();
+fn build_report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
     let mut blockers = evaluate::find_blockers(facts, mounts);
     let living_pids = || facts.processes.iter().map(|process| process.pid);
     let zombies = zombies::children_of(living_pids());
@@ -192,12 +191,16 @@ fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
     blockers.extend(terminal_blockers(&facts.processes));
     blockers.extend(facts.processes.iter().flat_map(hidden::blockers));
 
-    let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
+    let sum = |of: fn(&ProcessFacts) -> u64| facts.processes.iter().map(of).sum();
     // Shared memory that is mapped already counts in the processes' memory usage. Add the rest of
     // the unnamed in-memory files, such as memfds that are only open.
     let mapped_bytes = sum(|process| process.memory.anon_shared_bytes);
     let unlinked = evaluate::unlinked_bytes(&facts.processes);
     let unmapped_bytes = unlinked.memory.saturating_sub(mapped_bytes);
+
+    let first_32_bit_process = facts.processes.iter().find(|process| process.bits32);
+    let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
+    let deferring_listeners = descriptors.filter_map(|fd| fd.defer_accept);
 
     PreflightReport {
         blockers,
@@ -207,12 +210,8 @@ fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
         huge_bytes: sum(evaluate::private_huge_bytes) + unlinked.huge_pages,
         ghost_bytes: unlinked.ghosts,
         deleted_bytes: unlinked.writable_layer,
-        bits32: facts
-            .processes
-            .iter()
-            .find(|process| process.bits32)
-            .map(|process| process.name.clone()),
-        defer_accept_ports: descriptors.filter_map(|fd| Some(fd.defer_accept?.port)).collect(),
+        bits32: first_32_bit_process.map(|process| process.name.clone()),
+        defer_accept_ports: deferring_listeners.map(|listener| listener.port).collect(),
     }
 }
 
@@ -228,7 +227,7 @@ fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
 
 /// Collects the facts about a container that are quick to read. The fields for file locks and
 /// pending connections stay empty until `add_slow_facts` fills them.
-fn gather(
+fn gather_quick_facts(
     init: i32,
     freezer: &Freezer,
     sockets: SocketAccess<'_>,
@@ -241,13 +240,14 @@ fn gather(
 
     let mut processes = Vec::new();
     for &pid in &pids {
-        let found = if pid == init {
-            Ok(init_facts.clone())
-        } else {
-            facts::process(pid, sockets, &mut budget)
-        };
-        // A process that is in the middle of an exec fails only once.
-        match found.or_else(|_| facts::process(pid, sockets, &mut budget)) {
+        if pid == init {
+            processes.push(init_facts.clone());
+            continue;
+        }
+
+        // Try twice, because a process that is in the middle of an exec fails once.
+        let first_attempt = facts::process(pid, sockets, &mut budget);
+        match first_attempt.or_else(|_| facts::process(pid, sockets, &mut budget)) {
             Ok(process) => processes.push(process),
             // The process has exited since it was listed.
             Err(_) if std::fs::metadata(format!("/proc/{pid}/exe")).is_err() => {}

@@ -111,7 +111,7 @@ pub fn validate_images(
     }
 
     let mount_tree = mounts::validate(&mut images, spec, security, mount_namespace)?;
-    files::check(&images, security, &mount_tree)?;
+    files::validate(&images, security, &mount_tree)?;
     for lock in &manifest.locks {
         check_lock(lock)?;
     }

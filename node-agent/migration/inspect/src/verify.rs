@@ -112,7 +112,7 @@ impl EarlyInspection {
             raise_priority(THIS_THREAD);
             let mut container = Container::find(init, &freezer, Side::Source, max_downtime)?;
             container.stable_devices = stable_devices;
-            Inspection::mappings(&container).map(|inspection| (container, inspection))
+            Inspection::of_mappings(&container).map(|inspection| (container, inspection))
         }))
     }
 
@@ -126,9 +126,11 @@ impl EarlyInspection {
         // Repeat the early inspection if it has failed or the set of processes has changed: an
         // exiting process isn't frozen, and may be gone by now.
         let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
-        let inspect_again = || Self::start(spec).0.join();
-        let (container, mut inspection) =
-            early.map_or_else(inspect_again, Ok).map_err(VerifyError::Inspect)?;
+        let (container, mut inspection) = match early {
+            Some(inspected) => inspected,
+            None => Self::start(spec).0.join().map_err(VerifyError::Inspect)?,
+        };
+
         if spec.checksums {
             // Compute checksums before CRIU continues and injects its parasite code into the
             // processes.
@@ -136,12 +138,12 @@ impl EarlyInspection {
             contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
         }
 
-        let process_fds = inspection.threads(&container).map_err(VerifyError::Inspect)?;
+        let process_fds = inspection.record_threads(&container).map_err(VerifyError::Inspect)?;
         let stdio = spec.stdio;
         Ok(PendingSnapshot(BackgroundJob::spawn(move || {
             raise_priority(THIS_THREAD);
             let snapshot =
-                inspection.processes(&container, &process_fds)?.finish(&container, stdio)?;
+                inspection.record_processes(&container, &process_fds)?.finish(&container, stdio)?;
             Ok(CapturedSnapshot {
                 snapshot: snapshot.encode()?,
                 linked_sockets: socket_files::linked(&snapshot, &container)?,
@@ -198,7 +200,8 @@ impl SnapshotLoader {
         let expected = self.0.join().map_err(VerifyError::Snapshot)?;
         let container = Container::find(init, freezer, Side::Target, spec.max_downtime)
             .map_err(VerifyError::Inspect)?;
-        if spec.verify != VerifyMode::WithoutCarrying {
+
+        if reapplies_state(spec.verify) {
             socket_files::restore_paths(&expected, &container).map_err(VerifyError::Reapply)?;
             fifos::reopen(&expected, &container);
             directories::restore(&expected, &container).map_err(VerifyError::Reapply)?;
@@ -222,9 +225,9 @@ impl RestoreVerifier {
     pub fn start_early_inspection(&mut self, verify: VerifyMode) {
         if verify != VerifyMode::Security {
             let container = self.container.clone();
-            let numbers = inspect::expected_fds(&self.expected, &self.container);
+            let process_fds = inspect::expected_fds(&self.expected, &self.container);
             self.early = Some(BackgroundJob::spawn(move || {
-                Inspection::mappings(&container)?.processes(&container, &numbers)
+                Inspection::of_mappings(&container)?.record_processes(&container, &process_fds)
             }));
         }
     }
@@ -243,7 +246,6 @@ impl RestoreVerifier {
     ) -> Result<(), VerifyError> {
         let early = self.early.take();
         let Self { expected, container, .. } = &*self;
-        let RestoreSpec { verify, cgroups, images, .. } = spec;
 
         if let Some(security) = &spec.security_context
             && let Some(violation) = confinement::find_violation(container, security, &spec.mounts)
@@ -251,17 +253,18 @@ impl RestoreVerifier {
         {
             return Err(VerifyError::Unconfined(violation));
         }
+        ContentChecksums::verify(container, &spec.images)?;
 
-        ContentChecksums::verify(container, images)?;
-        let mut failures = reapply::ReapplyErrors::new();
-        if *verify != VerifyMode::WithoutCarrying {
-            peers::restore_peer_credentials(expected, container, cgroups)
+        let reapply_errors = if reapplies_state(spec.verify) {
+            peers::restore_peer_credentials(expected, container, &spec.cgroups)
                 .map_err(VerifyError::Reapply)?;
-            failures =
-                reapply::reapply_all(expected, container, images).map_err(VerifyError::Reapply)?;
-        }
+            reapply::reapply_all(expected, container, &spec.images).map_err(VerifyError::Reapply)?
+        } else {
+            reapply::ReapplyErrors::new()
+        };
 
-        if *verify == VerifyMode::Security {
+        // This mode skips the comparison of process state.
+        if spec.verify == VerifyMode::Security {
             return Ok(());
         }
 
@@ -269,12 +272,9 @@ impl RestoreVerifier {
             !is_excused(difference, expected, spec, added_restrictions)
         };
 
-        // Fast path: complete the early inspection, and stop if it shows no difference. If it shows
-        // one, or fails, the full inspection below decides.
+        // Fast path: the early inspection shows no difference.
         if let Some(early) = early
-            && let Ok(mut inspection) = early.join()
-            && inspection.threads(container).is_ok()
-            && let Ok(actual) = inspection.finish(container, StdioPipes::default())
+            && let Ok(actual) = complete_inspection(early, container)
             && !expected.missing_from(&actual).any(|difference| is_unwanted(&difference))
         {
             return Ok(());
@@ -287,9 +287,25 @@ impl RestoreVerifier {
         if differences.is_empty() {
             Ok(())
         } else {
-            Err(VerifyError::Changed(summary(expected, &differences, &failures)))
+            Err(VerifyError::Changed(summary(expected, &differences, &reapply_errors)))
         }
     }
+}
+
+/// Whether the state that CRIU loses is reapplied in this mode.
+fn reapplies_state(mode: VerifyMode) -> bool {
+    mode != VerifyMode::WithoutCarrying
+}
+
+/// Waits for the phases that [`RestoreVerifier::start_early_inspection`] has started, and runs the
+/// others.
+fn complete_inspection(
+    early: BackgroundJob<Inspection>,
+    container: &Container,
+) -> io::Result<Snapshot> {
+    let mut inspection = early.join()?;
+    inspection.record_threads(container)?;
+    inspection.finish(container, StdioPipes::default())
 }
 
 /// Whether a restore may differ from the dumped container in this way.
@@ -336,22 +352,21 @@ pub fn compare(
 ) -> Result<(), VerifyError> {
     let expected = Snapshot::read(&dir.join(SNAPSHOT_FILE)).map_err(VerifyError::Snapshot)?;
     let expected = reapply::clamp_limits(expected);
+    let max_downtime = None;
     let container =
-        Container::find(init, freezer, Side::Target, None).map_err(VerifyError::Inspect)?;
+        Container::find(init, freezer, Side::Target, max_downtime).map_err(VerifyError::Inspect)?;
     let actual = inspect::all(&container).map_err(VerifyError::Inspect)?;
 
     let is_excused = |difference: &Difference<'_>| {
-        difference.is_rounding() || shares_files && difference.is_file_lock()
+        difference.is_rounding() || (shares_files && difference.is_file_lock())
     };
     let differences: Vec<_> =
         expected.missing_from(&actual).filter(|difference| !is_excused(difference)).collect();
     if !differences.is_empty() {
-        return Err(VerifyError::Changed(summary(
-            &expected,
-            &differences,
-            &reapply::ReapplyErrors::new(),
-        )));
+        let no_reapply_errors = reapply::ReapplyErrors::new();
+        return Err(VerifyError::Changed(summary(&expected, &differences, &no_reapply_errors)));
     }
+
     ContentChecksums::verify(&container, dir)
 }
 

@@ -49,7 +49,7 @@ use std::time::Instant;
 
 use absent::AbsentPages;
 pub use attach::AttachError;
-use attach::RestoredProcess;
+use attach::{Attached, RestoredProcess};
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 use dray_linux::process::{has_exited, pidfd};
 use dray_process::error::chain;
@@ -185,12 +185,12 @@ impl Pager {
         // Check for exit first, so that a report sent just before exiting isn't missed.
         let had_exited = has_exited(&self.process);
         let report = match self.receive() {
-            None if !had_exited => return None,
-            None => PagerReport::Failed {
+            Some(report) => report,
+            None if had_exited => PagerReport::Failed {
                 message: "the pager, which loads the restored container's memory, was killed"
                     .to_owned(),
             },
-            Some(report) => report,
+            None => return None,
         };
 
         if report != PagerReport::Ready {
@@ -259,29 +259,22 @@ fn attach<'a>(
     let mut fetcher = Fetcher::new(AbsentPages::of(&store.processes), shim);
 
     // Register each process's memory with a userfaultfd.
-    let attached = map_in_parallel(std::mem::take(&mut store.processes), |(inner_pid, stored)| {
+    let results = map_in_parallel(std::mem::take(&mut store.processes), |(inner_pid, stored)| {
         let pid = *host_pids.get(&inner_pid).ok_or(AttachError::Missing { process: inner_pid })?;
-        let process = RestoredProcess { container_pid: inner_pid, pid };
-        Ok((process, process.attach(device.as_fd(), &stored)?, stored))
+        RestoredProcess { container_pid: inner_pid, pid }.attach(device.as_fd(), stored)
     });
-    let attached = attached.into_iter().collect::<Result<Vec<_>, AttachError>>()?;
+    let processes = results.into_iter().collect::<Result<Vec<Attached>, AttachError>>()?;
 
-    // Eager pages won't fault, so they must be fetched and written before anything runs.
-    let mut eager = Vec::new();
-    for (_, attached, stored) in &attached {
-        eager.extend(attached.eager.iter().flat_map(|span| stored.pages.within(span)));
+    // Some pages won't fault, so they must be fetched and written eagerly, before anything runs.
+    let mut eager_extents = Vec::new();
+    for process in &processes {
+        eager_extents.extend(process.eager_extents());
     }
-    fetcher.fetch(&store, &eager)?;
-
-    let filled = map_in_parallel(&attached, |(process, attached, stored)| {
-        process.fill_eager(attached, stored, &store)
-    });
+    fetcher.fetch(&store, &eager_extents)?;
+    let filled = map_in_parallel(&processes, |process| process.fill_eager(&store));
     filled.into_iter().collect::<Result<(), _>>()?;
 
-    let spaces = attached
-        .into_iter()
-        .map(|(_, attached, stored)| attached.into_space(stored.pages))
-        .collect();
+    let spaces = processes.into_iter().map(Attached::into_space).collect();
     let pidfds = pids.iter().filter_map(|pid| pidfd(*pid).ok()).collect();
     Ok(FaultServer::new(store, fetcher, spaces, pidfds))
 }

@@ -162,12 +162,11 @@ impl PageStore {
         }
 
         self.check_process_limit(process)?;
-        let StoredProcess { pages: stored, missing: awaited, .. } =
-            self.processes.entry(process).or_default();
-        awaited.remove(span);
+        let stored = self.processes.entry(process).or_default();
+        stored.missing.remove(span);
 
         // Pages that are stored already keep their slots. Only the others get new ones.
-        let overwritten: Vec<Extent> = stored.within(span).collect();
+        let overwritten: Vec<Extent> = stored.pages.within(span).collect();
         let overwritten_spans: Ranges = overwritten.iter().map(|extent| extent.span).collect();
         let without_slots = Ranges::from_iter([span]).subtract(&overwritten_spans);
         let mut allocated = Vec::new();
@@ -177,11 +176,11 @@ impl PageStore {
 
         self.backing.ensure_capacity(self.slots.end(), &self.spill_dir)?;
         for extent in allocated.iter() {
-            stored.insert(*extent);
+            stored.pages.insert(*extent);
         }
 
         for extent in overwritten.into_iter().chain(allocated) {
-            let bytes = &pages[within(span, extent.span)];
+            let bytes = &pages[buffer_range(span, extent.span)];
             self.backing.write(extent.offset, bytes).map_err(PageStoreError::Write)?;
         }
 
@@ -323,7 +322,7 @@ fn slot_of(extent: Extent) -> Slot {
     clippy::cast_possible_truncation,
     reason = "the offsets lie within a slice, and this crate is 64-bit only"
 )]
-fn within(whole: Span, part: Span) -> std::ops::Range<usize> {
+fn buffer_range(whole: Span, part: Span) -> std::ops::Range<usize> {
     (part.start - whole.start) as usize..(part.end - whole.start) as usize
 }
 

@@ -66,7 +66,7 @@ impl AioContext {
     /// Recreates the context at its original address, with its unread events in their original
     /// slots.
     pub(crate) fn restore(&self, script: &mut Script) -> Result<()> {
-        let Self { ring, requests, head, .. } = *self;
+        let Self { ring, head, .. } = *self;
         mappings::validate([ring])?;
         let unread_bytes = self.unread.len() as u64;
         let is_valid =
@@ -75,26 +75,41 @@ impl AioContext {
         // A context can take thousands of steps, so don't plan more for a script that is full.
         require(!script.is_truncated(), Unsupported::Size)?;
 
-        // io_setup(2) requires a zeroed result, and chooses the ring's address itself. Moving the
-        // ring afterwards gives the context its original ID.
+        self.create_context(script);
+        self.restore_events(script);
+        Ok(())
+    }
+
+    /// io_setup(2) chooses the ring's address itself. Moving the ring afterwards, by way of the
+    /// scratch addresses, gives the context its original ID.
+    fn create_context(&self, script: &mut Script) {
+        let Self { ring, requests, .. } = *self;
+
+        // io_setup(2) requires a zeroed result.
         script.push(Step::Write { address: RESULT, bytes: vec![0; size_of::<u64>()] });
         call!(script, io_setup(requests, RESULT));
         script.push(Step::MoveToScratch { bytes: ring.bytes() });
         mappings::relocate(SCRATCH.start, ring.start, ring.bytes(), script);
+    }
 
-        // Advance the ring to `head` with events that are read at once. Then add a placeholder for
-        // each unread event, and overwrite those.
+    fn restore_events(&self, script: &mut Script) {
+        let Self { ring, head, .. } = *self;
         call!(script, eventfd2(0, 0)).returning(SCRATCH_FD);
+
+        // Advance the ring to `head`, with events that are read at once.
+        let event_buffer = [0_u64; 4];
+        let zero_timeout = [0_u64; 2];
         for _ in 0..head {
             self.add_event(script);
-            call!(script, io_getevents(ring.start, 0, 1, [0_u64; 4], [0_u64; 2])).returning(1);
+            call!(script, io_getevents(ring.start, 0, 1, event_buffer, zero_timeout)).returning(1);
         }
-        for _ in 0..unread_bytes / SLOT_BYTES {
+
+        // Add a placeholder for each unread event, and overwrite those.
+        for _ in 0..self.unread.len() as u64 / SLOT_BYTES {
             self.add_event(script);
         }
         call!(script, close(SCRATCH_FD));
         script.push(Step::Write { address: slot_address(ring, head), bytes: self.unread.to_vec() });
-        Ok(())
     }
 
     /// Polls [`SCRATCH_FD`], which is writable.

@@ -35,8 +35,8 @@ pub(crate) struct Process {
     pub(crate) session: Id,
     session_pid: i32,
     pub(crate) group: Id,
-    /// The `signal_struct`, which has all that the threads share.
-    pub(crate) shared: KernelStruct,
+    /// Despite its name, this has all that the threads share.
+    pub(crate) signal_struct: KernelStruct,
     /// Starts with the main thread.
     pub(crate) threads: Vec<Thread>,
 }
@@ -54,11 +54,12 @@ pub(crate) struct PidNamespace(u64);
 
 impl SourceSpec {
     /// Reads a user or group ID from a struct, as the container sees it.
-    pub(crate) fn user(&self, of: &KernelStruct, member: &str) -> Result<u32> {
-        self.inside(of.get(member)?)
+    pub(crate) fn read_id_in_container(&self, of: &KernelStruct, member: &str) -> Result<u32> {
+        self.id_in_container(of.get(member)?)
     }
 
-    pub(crate) fn inside(&self, id: u32) -> Result<u32> {
+    /// Translates a user or group ID of the host to the one that the container sees.
+    pub(crate) fn id_in_container(&self, id: u32) -> Result<u32> {
         let extent =
             self.sandbox.ids.iter().find(|[_, outside, count]| id.wrapping_sub(*outside) < *count);
         let [inside, outside, _] = extent.ok_or(Unsupported::HostId(id))?;
@@ -96,7 +97,8 @@ impl FromIterator<Process> for Container {
 }
 
 impl Process {
-    /// Reads a process by its host PID. Leaves out the threads that exit meanwhile.
+    /// Reads a process by its host PID. Leaves out the threads that exit meanwhile. Here `pid` and
+    /// `tid` are numbers on the host, and an [`Id`] is a number in the container.
     pub(crate) fn read(pid: i32, namespace: PidNamespace) -> Result<Self> {
         /// `PIDTYPE_PGID` and `PIDTYPE_SID`, the indexes into `signal_struct::pids`.
         const GROUP: usize = 2;
@@ -106,7 +108,9 @@ impl Process {
         for handle in KernelThread::all_of(pid)? {
             let task = handle.read()?;
             // A thread that isn't in the container's PID namespace has the ID zero.
-            if let Ok((tid, id @ INIT..)) = namespace.ids_of(&task) {
+            if let Ok((tid, id)) = namespace.ids_of(&task)
+                && id != 0
+            {
                 threads.push(Thread { id, tid, handle, task });
             }
         }
@@ -115,17 +119,22 @@ impl Process {
 
         let parent_task = leader.task.follow("real_parent", "task_struct")?;
         let (_, parent) = namespace.ids_of(&parent_task.follow("group_leader", "task_struct")?)?;
-        // Which of the parent's threads has forked matters only for `PR_SET_PDEATHSIG`.
+
+        // Which of the parent's threads has forked matters only for `PR_SET_PDEATHSIG`. Without
+        // that, the main thread stands in, whose ID is the process's.
         let mut parent_thread = parent;
         for thread in &threads {
             if thread.task.is_set("pdeath_signal")? {
-                (_, parent_thread) = namespace.ids_of(&parent_task)?;
+                let (_, forking_thread) = namespace.ids_of(&parent_task)?;
+                parent_thread = forking_thread;
             }
         }
 
-        let shared = leader.task.follow("signal", "signal_struct")?;
-        let pids = words(shared.bytes("pids")?);
-        let (session_pid, session) = namespace.translate(pids[SESSION])?;
+        let signal_struct = leader.task.follow("signal", "signal_struct")?;
+        let pid_addresses = words(signal_struct.bytes("pids")?);
+        let (session_pid, session) = namespace.translate(pid_addresses[SESSION])?;
+        let (_, group) = namespace.translate(pid_addresses[GROUP])?;
+
         Ok(Self {
             id: leader.id,
             pid,
@@ -133,8 +142,8 @@ impl Process {
             parent_thread,
             session,
             session_pid,
-            group: namespace.translate(pids[GROUP])?.1,
-            shared,
+            group,
+            signal_struct,
             threads,
         })
     }

@@ -49,7 +49,9 @@ pub(crate) struct Owner {
 
 /// Puts the blank init, and so all that it creates, into the sandbox.
 pub(crate) fn confine(sandbox: &RestoreSecurityContext, last_capability: u32, script: &mut Script) {
-    for capability in members(!sandbox.capabilities).take_while(|one| *one <= last_capability) {
+    for capability in
+        capabilities_in(!sandbox.capabilities).take_while(|one| *one <= last_capability)
+    {
         call!(script, prctl(libc::PR_CAPBSET_DROP, capability));
     }
     if sandbox.no_new_privileges {
@@ -82,15 +84,15 @@ impl Identity {
 impl Credentials {
     /// Reads a `struct cred`, with its IDs as the container sees them.
     pub(crate) fn read(cred: &KernelStruct, spec: &SourceSpec) -> Result<Self> {
-        let id = |member| spec.user(cred, member);
+        let id = |member| spec.read_id_in_container(cred, member);
 
         let group_info = cred.follow("group_info", "group_info")?;
-        let gid_bytes = read_kernel(
-            group_info.address_of("gid")?,
-            usize::from(group_info.get::<u16>("ngroups")?) * 4,
-        )?;
+        let gids_address = group_info.address_of("gid")?;
+        let gid_count = usize::from(group_info.get::<u16>("ngroups")?);
+        let gid_bytes = read_kernel(gids_address, gid_count * size_of::<u32>())?;
+        let (host_gids, _) = gid_bytes.as_chunks::<4>();
         let supplementary =
-            gid_bytes.as_chunks().0.iter().map(|id| spec.inside(u32::from_ne_bytes(*id)));
+            host_gids.iter().map(|gid| spec.id_in_container(u32::from_ne_bytes(*gid)));
 
         Ok(Self {
             users: [id("uid")?, id("euid")?, id("suid")?, id("fsuid")?],
@@ -121,12 +123,14 @@ impl Credentials {
         // An ambient capability must be inheritable first. `CAP_SETPCAP` stays until the last call,
         // because changing the bounding set and the secure bits needs it.
         if self.inheritable != 0 {
-            set_capabilities([CAP_SETPCAP, self.permitted | CAP_SETPCAP, self.inheritable], script);
+            let effective = CAP_SETPCAP;
+            let permitted = self.permitted | CAP_SETPCAP;
+            set_capabilities([effective, permitted, self.inheritable], script);
         }
-        for capability in members(self.ambient) {
+        for capability in capabilities_in(self.ambient) {
             call!(script, prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_RAISE, capability));
         }
-        for capability in members(sandbox.capabilities & !self.bounding) {
+        for capability in capabilities_in(sandbox.capabilities & !self.bounding) {
             call!(script, prctl(libc::PR_CAPBSET_DROP, capability));
         }
         call!(script, prctl(libc::PR_SET_SECUREBITS, self.secure_bits));
@@ -151,15 +155,19 @@ impl Credentials {
 impl Owner {
     pub(crate) fn of(file: &Metadata, spec: &SourceSpec) -> Result<Self> {
         Ok(Self {
-            user: spec.inside(file.uid())?,
-            group: spec.inside(file.gid())?,
+            user: spec.id_in_container(file.uid())?,
+            group: spec.id_in_container(file.gid())?,
             mode: file.mode() & MODE_BITS,
         })
     }
 
     pub(crate) fn of_inode(inode: &KernelStruct, spec: &SourceSpec) -> Result<Self> {
         let mode = inode.get::<u32>("i_mode")? & MODE_BITS;
-        Ok(Self { user: spec.user(inode, "i_uid")?, group: spec.user(inode, "i_gid")?, mode })
+        Ok(Self {
+            user: spec.read_id_in_container(inode, "i_uid")?,
+            group: spec.read_id_in_container(inode, "i_gid")?,
+            mode,
+        })
     }
 
     pub(crate) fn restore(self, fd: i32, script: &mut Script) {
@@ -183,7 +191,7 @@ fn set_capabilities(sets: [u64; 3], script: &mut Script) {
     call!(script, capset([VERSION_3, 0], &halves.concat()[..]));
 }
 
-fn members(set: u64) -> impl Iterator<Item = u32> {
+fn capabilities_in(set: u64) -> impl Iterator<Item = u32> {
     (0..u64::BITS).filter(move |bit| set >> bit & 1 == 1)
 }
 

@@ -153,37 +153,42 @@ impl Files {
     }
 
     /// Appends the creation of all files to `script`. Returns a second script that activates them,
-    /// and may run only once the files of all containers exist. `shared` are the descriptors by
-    /// which init holds the files without a name.
+    /// and may run only once the files of all containers exist. `unnamed_fds` are the descriptors
+    /// by which init holds the files without a name.
     pub(crate) fn restore(
         &self,
-        shared: &SharedFds,
+        unnamed_fds: &SharedFds,
         now: Clocks,
         script: &mut Script,
     ) -> Result<Script> {
-        // Move what init already holds to descriptors that the task doesn't use.
-        let held = STREAM_FDS.iter().chain(shared.values()).copied();
-        let mut tables = Tables::new(&self.tables, self.open.len(), held, script)?;
+        // Park what init already holds, at descriptors that the task doesn't use.
+        let held_by_init = STREAM_FDS.iter().chain(unnamed_fds.values()).copied();
+        let mut tables = Tables::new(&self.tables, self.open.len(), held_by_init, script)?;
         tables.script.switch_to(INIT);
         let streams = STREAM_FDS.map(|fd| tables.park(fd));
-        let shared = shared.iter().map(|(inode, fd)| (*inode, tables.park(*fd))).collect();
+        let unnamed = unnamed_fds.iter().map(|(inode, fd)| (*inode, tables.park(*fd))).collect();
 
-        // Create each file in the first process that has it, and then pass it to the others.
+        // Create each file in its home, the first process that has it. Then pass it to the others.
         self.create_pipes(&streams, &mut tables)?;
         let mut files: Vec<_> = self.open.iter().enumerate().collect();
         files.sort_by_key(|(_, file)| file.stage());
         for (id, file) in files {
             // Pipes exist already, and so does a Unix socket that was created with its peer.
-            if !tables.has(id) {
-                tables.visit(id);
-                self.create(id, file, &shared, now, &mut tables)?;
+            if !tables.is_created(id) {
+                tables.switch_to_home(id);
+                self.create(id, file, &unnamed, now, &mut tables)?;
             }
         }
-        tables.complete();
+        tables.install_in_other_processes();
 
+        self.plan_activation(&mut tables)
+    }
+
+    /// Plans the script that activates each file in its home, and takes the file locks.
+    fn plan_activation(&self, tables: &mut Tables<'_>) -> Result<Script> {
         let mut activation = Script::default();
         for (id, file) in self.open.iter().enumerate() {
-            let fd = tables.visit(id);
+            let fd = tables.switch_to_home(id);
             activation.switch_to(tables.script.thread());
             file.activate(fd, tables.lowest_free(), &mut activation)?;
         }
@@ -205,34 +210,38 @@ impl Files {
         }
 
         for (inode, ids) in by_pipe {
-            tables.visit(ids[0]);
-            let ends =
-                self.pipes.get(&inode).ok_or(Error::Invalid("pipe"))?.create(streams, tables)?;
+            // The pipe is created in the first process that has one of its ends.
+            tables.switch_to_home(ids[0]);
+            let pipe = self.pipes.get(&inode).ok_or(Error::Invalid("pipe"))?;
+            let ends = pipe.create(streams, tables)?;
+
             for id in ids {
-                tables.visit(id);
+                tables.switch_to_home(id);
                 let fd = ends.open(self.open[id].flags, tables);
-                tables.settle(id, fd);
+                tables.install(id, fd);
             }
-            ends.release(tables);
+            ends.close(tables);
         }
         Ok(())
     }
 
-    /// Creates one open file in the current process, and puts it at its descriptors there.
+    /// Creates one open file in the current process, and installs it at its descriptors there.
+    /// `unnamed` is where init holds the files without a name.
     fn create(
         &self,
         id: FileId,
         file: &OpenFile,
-        shared: &BTreeMap<Inode, Place>,
+        unnamed: &BTreeMap<Inode, Place>,
         now: Clocks,
         tables: &mut Tables<'_>,
     ) -> Result<()> {
         let flags = file.flags & OPEN_FLAGS;
-        let held_by_init = |inode| shared.get(inode).copied().ok_or(Error::Invalid("unnamed file"));
+        let held_by_init =
+            |inode| unnamed.get(inode).copied().ok_or(Error::Invalid("unnamed file"));
         let fd = match &file.object {
             Object::Named(named) => tables.open(|fd, script| named.open(flags, fd, script))?,
             Object::Unnamed { inode, .. } => tables.reopen(held_by_init(inode)?, flags),
-            Object::Memfd(inode) => tables.fetch(held_by_init(inode)?),
+            Object::Memfd(inode) => tables.duplicate(held_by_init(inode)?),
             // `create_pipes` has created all valid ones.
             Object::Pipe { .. } => return Err(Error::Invalid("pipe")),
             Object::Event(event) => tables.open(|fd, script| event.create(fd, now, script))?,
@@ -248,10 +257,10 @@ impl Files {
                 socket.create(fd, tables.lowest_free(), tables.script)?;
                 fd
             }
-            // A Unix socket may be created by another process, so it settles itself.
+            // A Unix socket may be created by another process, so it installs itself.
             Object::Unix(socket) => return socket.create(id, &self.open, tables),
         };
-        tables.settle(id, fd);
+        tables.install(id, fd);
 
         Ok(())
     }
@@ -286,7 +295,8 @@ impl OpenFile {
         }
         if let Some(SignalRecipient { kind, process, users, signal }) = self.recipient {
             // `F_SETOWN_EX` records the caller's user IDs, which limit whom the signal may reach.
-            call!(script, setresuid(users[0], users[1], -1));
+            let [real_user, effective_user] = users;
+            call!(script, setresuid(real_user, effective_user, -1));
             call!(script, fcntl(fd, F_SETOWN_EX, [kind, process]));
             call!(script, fcntl(fd, F_SETSIG, signal));
             call!(script, setresuid(0, 0, -1));

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 pub(crate) use self::diff::{AddressSpace, Change};
+use crate::container::SourceSpec;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::paths::{Linked, NamedFile, Resolver};
 use crate::script::{SCRATCH_FD, Script, Step, call};
@@ -145,72 +146,89 @@ impl Listing {
     /// process may change its mappings while they are listed, so they can overlap.
     fn add(&mut self, pid: i32, vma: Vma, previous_end: u64, resolver: &Resolver) -> Result<()> {
         let span = Span { start: vma.start, end: vma.end };
-        let unsupported = || Unsupported::Mapping { address: vma.start, flags: vma.flags };
-        require(previous_end <= span.start && is_for_task(span), unsupported())?;
+        require(previous_end <= span.start && is_for_task(span), unsupported(&vma))?;
         if is_vdso(&vma) {
             self.vdso.push(span);
             return Ok(());
         }
 
         // `vma.path` is the address of the mapped file's dentry, or zero for anonymous memory.
-        let backing = match vma.path {
-            0 if vma.flags & DROPPABLE != 0 => Backing::Droppable,
-            0 => Backing::Anonymous,
-            dentry => match resolver.resolve([0, dentry], || map_files_path(pid, span))? {
-                Linked::Unnamed(file) if file.directory.is_some() => {
-                    require(!maps_other_version(&vma, &file.metadata)?, unsupported())?;
-                    Backing::Deleted { inode: file.inode() }
-                }
-                Linked::Unnamed(file) => Backing::SharedMemory { inode: file.inode() },
-                Linked::AioRing => {
-                    self.aio_rings.push(span);
-                    return Ok(());
-                }
-                Linked::SystemV { id } => Backing::SystemV { id },
-                other => Backing::File(other.named()?),
-            },
+        let backing = if vma.path != 0 {
+            // A mapping doesn't show its file's mount.
+            let mount_and_dentry = [0, vma.path];
+            let linked = resolver.resolve(mount_and_dentry, || map_files_path(pid, span))?;
+            if matches!(linked, Linked::AioRing) {
+                self.aio_rings.push(span);
+                return Ok(());
+            }
+            file_backing(&vma, linked, &resolver.spec)?
+        } else if vma.flags & DROPPABLE != 0 {
+            Backing::Droppable
+        } else {
+            Backing::Anonymous
         };
-
-        // The copy maps the file by its path, which must still lead to the same bytes.
-        if let Backing::File(file) = &backing
-            && !file.is_in_image
-        {
-            let is_stale = is_overwritten(
-                &vma,
-                file.path(),
-                &resolver.spec.container,
-                &resolver.spec.upper_dir,
-            )?;
-            require(!is_stale, unsupported())?;
-        }
 
         // These flags mean that a seal has forbidden writes to the mapping. The copy couldn't
         // reproduce that, because it gets its seals after its mappings.
-        require(vma.flags & (SHARED_WRITABLE | MAY_WRITE) != SHARED_WRITABLE, unsupported())?;
+        require(vma.flags & (SHARED_WRITABLE | MAY_WRITE) != SHARED_WRITABLE, unsupported(&vma))?;
 
-        // The remaining flags must be ones that madvise(2) or mlock(2) can set again.
         self.may_have_guards |= vma.flags & MAY_HAVE_GUARDS != 0;
-        let mut advice = vma.flags & !(SET_BY_MMAP | BOOKKEEPING | DROPPABLE);
-        if vma.flags & SHARED == 0 && resolver.spec.tracking == DirtyTracking::WriteProtect {
-            // Guard pages are supported here, because the scan of the pages finds them.
-            advice &= !MAY_HAVE_GUARDS;
-        }
+        let advice = advice_flags(&vma, resolver.spec.tracking)?;
         if advice != 0 {
-            let restorable =
-                SET_BY_MADVISE.iter().fold(LOCKED | LOCKED_ON_FAULT, |mask, (flag, _)| mask | flag);
-            require(advice & !restorable == 0, unsupported())?;
-            self.advice.push((span, advice | vma.flags & PROTECTION));
+            self.advice.push((span, advice | (vma.flags & PROTECTION)));
         }
 
         let offset = if vma.path == 0 { 0 } else { vma.offset_pages.wrapping_mul(PAGE_BYTES) };
         let mapping = Mapping { span, flags: vma.flags & SET_BY_MMAP, backing, offset };
         if mapping.is_late() {
-            self.late.push(mapping)
+            self.late.push(mapping);
         } else {
-            self.early.push(mapping)
+            self.early.push(mapping);
         }
+
         Ok(())
     }
+}
+
+/// Returns the backing of a mapping of the file `linked`. Fails if the copy couldn't map the same
+/// bytes.
+fn file_backing(vma: &Vma, linked: Linked, spec: &SourceSpec) -> Result<Backing> {
+    match linked {
+        Linked::Unnamed(file) if file.directory.is_some() => {
+            require(!maps_other_version(vma, &file.metadata)?, unsupported(vma))?;
+            Ok(Backing::Deleted { inode: file.inode() })
+        }
+        Linked::Unnamed(file) => Ok(Backing::SharedMemory { inode: file.inode() }),
+        Linked::SystemV { id } => Ok(Backing::SystemV { id }),
+        other => {
+            // The copy maps the file by its path, which must still lead to the same bytes.
+            let file = other.named()?;
+            if !file.is_in_image {
+                let is_stale = is_overwritten(vma, file.path(), &spec.container, &spec.upper_dir)?;
+                require(!is_stale, unsupported(vma))?;
+            }
+            Ok(Backing::File(file))
+        }
+    }
+}
+
+/// Returns the flags of a mapping that mmap(2) doesn't restore. Fails unless madvise(2) or mlock(2)
+/// can set them again.
+fn advice_flags(vma: &Vma, tracking: DirtyTracking) -> Result<u64> {
+    let mut advice = vma.flags & !(SET_BY_MMAP | BOOKKEEPING | DROPPABLE);
+    if vma.flags & SHARED == 0 && tracking == DirtyTracking::WriteProtect {
+        // Guard pages are supported here, because the scan of the pages finds them.
+        advice &= !MAY_HAVE_GUARDS;
+    }
+
+    let restorable =
+        SET_BY_MADVISE.iter().fold(LOCKED | LOCKED_ON_FAULT, |mask, (flag, _)| mask | flag);
+    require(advice & !restorable == 0, unsupported(vma))?;
+    Ok(advice)
+}
+
+fn unsupported(vma: &Vma) -> Unsupported {
+    Unsupported::Mapping { address: vma.start, flags: vma.flags }
 }
 
 impl Mapping {
@@ -236,46 +254,63 @@ impl Mapping {
     /// Creates the mapping in the current process of the copy, without its private pages.
     fn map(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
         let Self { span, flags, offset, .. } = *self;
-        let if_flag = |flag, then| if flags & flag == 0 { 0 } else { then };
-        // Without the flag this is zero, which is `O_RDONLY`.
-        let access = if_flag(SHARED_WRITABLE, libc::O_RDWR);
-        let mut kind = libc::MAP_FIXED_NOREPLACE
-            | if_flag(GROWS_DOWN, libc::MAP_GROWSDOWN)
-            | if_flag(NO_RESERVE, libc::MAP_NORESERVE);
-        kind |= if self.is_private() { libc::MAP_PRIVATE } else { libc::MAP_SHARED };
+        let protection = flags & PROTECTION;
+        let is_shared_writable = flags & SHARED_WRITABLE != 0;
+        // Maps `SCRATCH_FD`, which the kernel ignores with `MAP_ANONYMOUS`.
+        let mmap = |extra_flags: i32, script: &mut Script| {
+            let kind = self.mmap_flags() | extra_flags;
+            call!(script, mmap(span.start, span.bytes(), protection, kind, SCRATCH_FD, offset))
+                .returning(span.start);
+        };
 
         match &self.backing {
-            Backing::Anonymous | Backing::Droppable => kind |= libc::MAP_ANONYMOUS,
-            Backing::File(file) => file.open(access, SCRATCH_FD, script)?,
+            Backing::Anonymous => mmap(libc::MAP_ANONYMOUS, script),
+            Backing::Droppable => {
+                mmap(libc::MAP_ANONYMOUS, script);
+                // Replace the ordinary mapping. Before Linux 6.11 this fails, and that one stays.
+                let kind = MAP_DROPPABLE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
+                call!(script, mmap(span.start, span.bytes(), protection, kind, -1, 0))
+                    .tolerating(libc::EINVAL);
+            }
+            Backing::File(file) => {
+                let access = if is_shared_writable { libc::O_RDWR } else { libc::O_RDONLY };
+                file.open(access, SCRATCH_FD, script)?;
+                mmap(libc::MAP_FILE, script);
+                call!(script, close(SCRATCH_FD));
+            }
             Backing::SharedMemory { inode } | Backing::Deleted { inode } => {
-                let fd = shared.get(inode).ok_or(Error::Invalid("shared mapping"))?;
-                // A read-only mapping needs a read-only description of its own. Otherwise
-                // mprotect(2) could make it writable.
-                if access == libc::O_RDWR {
-                    script.borrow_from_init(*fd);
+                let fd = *shared.get(inode).ok_or(Error::Invalid("shared mapping"))?;
+                if is_shared_writable {
+                    script.borrow_from_init(fd);
                 } else {
-                    script.reopen(INIT, *fd, access).returning(SCRATCH_FD);
+                    // With init's writable description, mprotect(2) could make the mapping
+                    // writable.
+                    script.reopen(INIT, fd, libc::O_RDONLY).returning(SCRATCH_FD);
                 }
+                mmap(libc::MAP_FILE, script);
+                call!(script, close(SCRATCH_FD));
             }
             Backing::SystemV { id } => {
-                let mode = if access == libc::O_RDWR { 0 } else { libc::SHM_RDONLY };
+                let mode = if is_shared_writable { 0 } else { libc::SHM_RDONLY };
                 call!(script, shmat(*id, span.start, mode)).returning(span.start);
-                call!(script, mprotect(span.start, span.bytes(), flags & PROTECTION));
-                return Ok(());
+                call!(script, mprotect(span.start, span.bytes(), protection));
             }
         }
 
-        call!(script, mmap(span.start, span.bytes(), flags & PROTECTION, kind, SCRATCH_FD, offset))
-            .returning(span.start);
-        if self.backing == Backing::Droppable {
-            // Replace the ordinary mapping. Before Linux 6.11 this fails, and that one stays.
-            let kind = MAP_DROPPABLE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
-            call!(script, mmap(span.start, span.bytes(), flags & PROTECTION, kind, -1, 0))
-                .tolerating(libc::EINVAL);
-        } else if self.backing != Backing::Anonymous {
-            call!(script, close(SCRATCH_FD));
-        }
         Ok(())
+    }
+
+    /// Returns the `MAP_*` flags that don't depend on the backing.
+    fn mmap_flags(&self) -> i32 {
+        let mut flags = libc::MAP_FIXED_NOREPLACE;
+        flags |= if self.is_private() { libc::MAP_PRIVATE } else { libc::MAP_SHARED };
+        if self.flags & GROWS_DOWN != 0 {
+            flags |= libc::MAP_GROWSDOWN;
+        }
+        if self.flags & NO_RESERVE != 0 {
+            flags |= libc::MAP_NORESERVE;
+        }
+        flags
     }
 }
 
@@ -333,7 +368,9 @@ impl LateMemory {
 
         let mut pages = Vec::new();
         if !wanted.is_empty() {
-            let read = read_pages::<Infallible>(pid, &wanted, &wanted, &mut |batch| {
+            // Zero pages are kept too, because in a file mapping they hide the file's content.
+            let keep_zeros_in = &wanted;
+            let read = read_pages::<Infallible>(pid, &wanted, keep_zeros_in, &mut |batch| {
                 pages.push((batch.address, ByteBuf::from(batch.bytes)));
                 Ok(())
             });
@@ -372,10 +409,8 @@ impl LateMemory {
             }
 
             if flags & LOCKED != 0 {
-                call!(
-                    script,
-                    mlock2(span.start, span.bytes(), u32::from(flags & LOCKED_ON_FAULT != 0))
-                );
+                let lock_flags = if flags & LOCKED_ON_FAULT != 0 { libc::MLOCK_ONFAULT } else { 0 };
+                call!(script, mlock2(span.start, span.bytes(), lock_flags));
 
                 if flags & PROTECTION == 0 {
                     // `PROT_NONE` pages can't be faulted in, so mlock2(2) fails after locking them.

@@ -126,50 +126,66 @@ impl Resolver {
     /// for anything that the copy can't open or create again.
     fn follow(&self, link: PathBuf) -> io::Result<Linked> {
         let path = fs::read_link(&link)?;
-        if !is_allowed(&path) {
+        if !is_safe_to_open(&path) {
             return Ok(Linked::Other(path));
         }
 
         let metadata = fs::metadata(&link)?;
-        let is_memory = is_shared_memory(metadata.dev());
         // The kernel appends " (deleted)" to the path of every file without a name, including those
         // that never had one.
-        Ok(match path.as_os_str().as_bytes().strip_suffix(DELETED) {
-            Some(name) if is_memory && name.starts_with(b"/SYSV") => {
-                Linked::SystemV { id: metadata.ino().try_into().map_err(io::Error::other)? }
+        if let Some(name) = path.as_os_str().as_bytes().strip_suffix(DELETED) {
+            let unnamed = self.classify_unnamed(link, name, metadata)?;
+            return Ok(unnamed.unwrap_or(Linked::Other(path)));
+        }
+        if !can_reopen(&metadata) {
+            return Ok(Linked::Other(path));
+        }
+
+        let keeps_inode_numbers = self.spec.container.stable_devices.contains(&metadata.dev());
+        Ok(Linked::Named(Arc::new(NamedFile {
+            path: CString::new(path.as_os_str().as_bytes())?,
+            inode: keeps_inode_numbers.then_some(metadata.ino()),
+            is_in_image: self.is_in_image(&path),
+        })))
+    }
+
+    /// Classifies a file without a name, which `link` shows as `name` followed by " (deleted)".
+    /// Returns `None` if the copy can't create it again.
+    fn classify_unnamed(
+        &self,
+        link: PathBuf,
+        name: &[u8],
+        metadata: Metadata,
+    ) -> io::Result<Option<Linked>> {
+        if is_shared_memory(metadata.dev()) {
+            if name.starts_with(b"/SYSV") {
+                let id = metadata.ino().try_into().map_err(io::Error::other)?;
+                return Ok(Some(Linked::SystemV { id }));
             }
-            Some(name) if is_memory => {
-                let name = CString::new(name.strip_prefix(b"/memfd:").unwrap_or(name))?;
-                Linked::Unnamed(Arc::new(UnnamedFile { link, name, directory: None, metadata }))
-            }
-            // A real file that was called `/[aio]` would be on the root's file system.
-            Some(b"/[aio]") if !self.is_on_device(Path::new("/"), &metadata)? => Linked::AioRing,
-            Some(former_path) if metadata.is_file() && metadata.nlink() == 0 => {
-                let former_path = Path::new(OsStr::from_bytes(former_path));
-                match former_path.parent().zip(former_path.file_name()) {
-                    Some((directory, name)) if self.is_on_device(directory, &metadata)? => {
-                        let name = CString::new(name.as_bytes())?;
-                        Linked::Unnamed(Arc::new(UnnamedFile {
-                            link,
-                            name,
-                            directory: Some(directory.into()),
-                            metadata,
-                        }))
-                    }
-                    _ => Linked::Other(path),
-                }
-            }
-            None if can_reopen(&metadata) => {
-                let keeps_inode_numbers =
-                    self.spec.container.stable_devices.contains(&metadata.dev());
-                Linked::Named(Arc::new(NamedFile {
-                    path: CString::new(path.as_os_str().as_bytes())?,
-                    inode: keeps_inode_numbers.then_some(metadata.ino()),
-                    is_in_image: self.is_in_image(&path),
-                }))
-            }
-            _ => Linked::Other(path),
-        })
+
+            let name = CString::new(name.strip_prefix(b"/memfd:").unwrap_or(name))?;
+            let file = UnnamedFile { link, name, directory: None, metadata };
+            return Ok(Some(Linked::Unnamed(Arc::new(file))));
+        }
+
+        // A real file that was called `/[aio]` would be on the root's file system.
+        if name == b"/[aio]" && !self.is_on_device(Path::new("/"), &metadata)? {
+            return Ok(Some(Linked::AioRing));
+        }
+
+        let former_path = Path::new(OsStr::from_bytes(name));
+        if metadata.is_file()
+            && metadata.nlink() == 0
+            && let Some(directory) = former_path.parent()
+            && let Some(file_name) = former_path.file_name()
+            && self.is_on_device(directory, &metadata)?
+        {
+            let name = CString::new(file_name.as_bytes())?;
+            let file = UnnamedFile { link, name, directory: Some(directory.into()), metadata };
+            return Ok(Some(Linked::Unnamed(Arc::new(file))));
+        }
+
+        Ok(None)
     }
 
     /// The kernel's own files, such as huge pages, only look as if they had been in a directory.
@@ -211,7 +227,7 @@ impl NamedFile {
 
     /// Opens the file, which the caller knows to become `fd`.
     pub(crate) fn open(&self, flags: i32, fd: i32, script: &mut Script) -> Result<()> {
-        require(is_allowed(self.path()), Error::Invalid("path"))?;
+        require(is_safe_to_open(self.path()), Error::Invalid("path"))?;
 
         // A FIFO in the file's place must not block the copy.
         let flags = if flags & libc::O_PATH == 0 {
@@ -261,7 +277,7 @@ pub(crate) fn expect_socket(tid: i32, path: &CStr) -> Result<()> {
 }
 
 /// The files of `/proc` remember the capabilities that they were opened with, and the copy has all.
-pub(crate) fn is_allowed(path: &Path) -> bool {
+pub(crate) fn is_safe_to_open(path: &Path) -> bool {
     path.is_absolute()
         && path.as_os_str().len() < libc::PATH_MAX as usize
         && !path.components().any(|part| part == Component::ParentDir)
@@ -301,9 +317,9 @@ mod tests {
 
     #[test]
     fn source_cannot_name_any_path() {
-        assert!(is_allowed(Path::new("/usr/lib/libc.so")));
+        assert!(is_safe_to_open(Path::new("/usr/lib/libc.so")));
         for path in ["lib", "/a/../b", "//proc/1/mem", &"/a".repeat(3000)] {
-            assert!(!is_allowed(Path::new(path)), "{path}");
+            assert!(!is_safe_to_open(Path::new(path)), "{path}");
         }
     }
 

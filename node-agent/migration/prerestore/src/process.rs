@@ -11,7 +11,7 @@ use crate::credentials::Credentials;
 use crate::error::{Result, Unsupported, require};
 use crate::paths::{NamedFile, Resolver};
 use crate::script::{Nested, SCRATCH_FD, Script, Step, call};
-use crate::signals::{Handlers, Pending};
+use crate::signals::{Handlers, Pending, Recipient};
 use crate::timers::{Clocks, IntervalTimer, PosixTimers};
 use crate::tree::{self, Node};
 use crate::{Id, threads};
@@ -86,7 +86,7 @@ impl Settings {
         /// `SIGNAL_STOP_STOPPED` and `SIGNAL_GROUP_EXIT`.
         const STOPPED_OR_EXITING: u32 = 0b101;
 
-        let signal_struct = &process.shared;
+        let signal_struct = &process.signal_struct;
         require(
             signal_struct.get::<u32>("flags")? & STOPPED_OR_EXITING == 0,
             Unsupported::Unsettled,
@@ -98,24 +98,27 @@ impl Settings {
         )?;
 
         let fs = process.task().follow("fs", "fs_struct")?;
-        let limits = words(signal_struct.bytes("rlim")?);
+        let limit_words = words(signal_struct.bytes("rlim")?);
+        let (soft_and_hard_limits, _) = limit_words.as_chunks::<2>();
+
+        let program = Program::read(process, resolver)?;
+        let root_key = [fs.get("root.mnt")?, fs.get("root.dentry")?];
+        let root = resolver.resolve(root_key, || process.proc_path("root"))?.named()?;
+        let cwd_key = [fs.get("pwd.mnt")?, fs.get("pwd.dentry")?];
+        let working_dir = resolver.resolve(cwd_key, || process.proc_path("cwd"))?.named()?;
+
         Ok(Self {
-            program: Program::read(process, resolver)?,
-            root: resolver
-                .resolve([fs.get("root.mnt")?, fs.get("root.dentry")?], || {
-                    process.proc_path("root")
-                })?
-                .named()?,
-            working_dir: resolver
-                .resolve([fs.get("pwd.mnt")?, fs.get("pwd.dentry")?], || process.proc_path("cwd"))?
-                .named()?,
+            program,
+            root,
+            working_dir,
             umask: fs.get("umask")?,
-            limits: std::array::from_fn(|resource| limits.as_chunks().0[resource]),
+            limits: std::array::from_fn(|resource| soft_and_hard_limits[resource]),
             oom_score_adjustment: signal_struct.get::<u16>("oom_score_adj")?.cast_signed(),
             is_subreaper: signal_struct.is_set("is_child_subreaper")?,
             handlers: Handlers::read(process)?,
             timer: IntervalTimer::read(process)?,
             posix_timers: PosixTimers::read(process)?,
+            // This reads the struct again, after the timers, so that no expiry is missed.
             pending: Pending::read(
                 &process.task().follow("signal", "signal_struct")?,
                 "shared_pending",
@@ -157,16 +160,17 @@ impl Settings {
         }
 
         self.handlers.restore(script);
-        self.pending.restore(script.thread(), None, script)?;
+        self.pending.restore(script.thread(), Recipient::Process, script)?;
         self.posix_timers.restore(script)?;
         if let Some(timer) = &self.timer {
             timer.restore(now, script);
         }
 
         for (resource, (wanted, current)) in self.limits.iter().zip(current_limits).enumerate() {
-            // The source can't raise a limit above the target's hard limit, `current[1]`.
             if wanted != current {
-                call!(script, setrlimit(resource, wanted.map(|limit| limit.min(current[1]))));
+                // The source can't raise a limit above the target's hard limit.
+                let [_, hard_limit] = *current;
+                call!(script, setrlimit(resource, wanted.map(|limit| limit.min(hard_limit))));
             }
         }
         Ok(())
@@ -184,6 +188,7 @@ impl Program {
         let mm = task.follow("mm", "mm_struct")?;
         let file = mm.follow("exe_file", "file")?;
 
+        // These are the addresses of the code, data, heap, stack, arguments and environment.
         let mut landmarks = [0; LANDMARKS.len()];
         for (address, name) in landmarks.iter_mut().zip(LANDMARKS) {
             *address = mm.get(name)?;
@@ -193,12 +198,11 @@ impl Program {
         require(!mm.is_set("def_flags")?, Unsupported::AddressSpace)?;
 
         let flags: u64 = mm.get("flags")?;
+        let exe_key = [file.get("f_path.mnt")?, file.get("f_path.dentry")?];
+        let executable = resolver.resolve(exe_key, || process.proc_path("exe"))?.named()?;
+
         Ok(Self {
-            executable: resolver
-                .resolve([file.get("f_path.mnt")?, file.get("f_path.dentry")?], || {
-                    process.proc_path("exe")
-                })?
-                .named()?,
+            executable,
             landmarks,
             auxiliary_vector: auxiliary_vector(&mm)?,
             barriers: mm.get("membarrier_state")?,
@@ -212,15 +216,8 @@ impl Program {
     /// Restores the executable, the addresses that `/proc/PID/stat` shows, and the settings of the
     /// address space.
     fn restore(&self, script: &mut Script) -> Result<()> {
-        // Build a `struct prctl_mm_map`: the landmarks, a pointer to the auxiliary vector, and one
-        // word with the vector's size and the executable's descriptor.
-        let entries = self.auxiliary_vector.iter().chain(&[[libc::AT_NULL; 2]]);
-        let auxv_bytes: Vec<u8> = entries.flatten().flat_map(|word| word.to_ne_bytes()).collect();
-        let size_and_fd = auxv_bytes.len() as u64 | u64::from(SCRATCH_FD.unsigned_abs()) << 32;
-        let words = [&self.landmarks[..], &[0, size_and_fd]].concat();
-        let mm_map_bytes = size_of_val(&words[..]);
-        let mm_map = Nested { words, pointer: LANDMARKS.len(), pointee: auxv_bytes };
-
+        let mm_map = self.mm_map();
+        let mm_map_bytes = size_of_val(&mm_map.words[..]);
         self.executable.open(libc::O_RDONLY, SCRATCH_FD, script)?;
         call!(script, prctl(libc::PR_SET_MM, libc::PR_SET_MM_MAP, mm_map, mm_map_bytes));
         call!(script, close(SCRATCH_FD));
@@ -235,6 +232,17 @@ impl Program {
             script.write_file(c"/proc/self/coredump_filter", &self.coredump_filter.to_string());
         }
         Ok(())
+    }
+
+    /// Builds a `struct prctl_mm_map` for an executable that is open as [`SCRATCH_FD`]: the
+    /// landmarks, a pointer to the auxiliary vector, and a word with its size and the descriptor.
+    fn mm_map(&self) -> Nested {
+        let entries = self.auxiliary_vector.iter().chain(&[[libc::AT_NULL; 2]]);
+        let auxv_bytes: Vec<u8> = entries.flatten().flat_map(|word| word.to_ne_bytes()).collect();
+        let size_and_fd = auxv_bytes.len() as u64 | u64::from(SCRATCH_FD.unsigned_abs()) << 32;
+
+        let words = [&self.landmarks[..], &[0, size_and_fd]].concat();
+        Nested { words, pointer: LANDMARKS.len(), pointee: auxv_bytes }
     }
 }
 
@@ -263,9 +271,9 @@ impl Zombie {
         require(task.get::<i32>("exit_signal")? == libc::SIGCHLD, Unsupported::CloneFlags)?;
 
         // As in wait(2), the status of exit_group(2) or of a fatal signal takes precedence.
-        let has_group_code = process.shared.get::<u32>("flags")? & SIGNAL_GROUP_EXIT != 0;
+        let has_group_code = process.signal_struct.get::<u32>("flags")? & SIGNAL_GROUP_EXIT != 0;
         let status = if has_group_code {
-            process.shared.get("group_exit_code")?
+            process.signal_struct.get("group_exit_code")?
         } else {
             task.get("exit_code")?
         };

@@ -27,6 +27,13 @@ pub(crate) struct Handlers(Vec<(i32, Action)>);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Pending(Vec<(i32, ByteBuf)>);
 
+/// Whom pending signals are for.
+#[derive(Clone, Copy)]
+pub(crate) enum Recipient {
+    Process,
+    Thread(Id),
+}
+
 /// Returns the signal mask of the copy's threads while they are built.
 pub(crate) fn building_mask() -> u64 {
     STUB_SIGNALS.into_iter().fold(u64::MAX, |mask, signal| mask & !bit(signal))
@@ -78,7 +85,7 @@ impl Pending {
         for queued in owner.list(&format!("{member}.list"), "sigqueue", "list")? {
             let signal = queued.get("info.si_signo")?;
             // The signal must stay pending while the copy is built, without stopping or killing it.
-            require(can_wait(signal), Unsupported::Signal(signal))?;
+            require(can_stay_pending(signal), Unsupported::Signal(signal))?;
             without_info &= !bit(signal);
 
             // A POSIX timer's signal is left out, because the restored timer queues it again.
@@ -87,32 +94,33 @@ impl Pending {
             }
         }
 
-        require(
-            without_info == 0,
-            Unsupported::Signal(without_info.trailing_zeros().cast_signed() + 1),
-        )?;
+        if without_info != 0 {
+            let lowest_signal = without_info.trailing_zeros().cast_signed() + 1;
+            return Err(Unsupported::Signal(lowest_signal).into());
+        }
+
         Ok(Self(signals))
     }
 
-    /// Queues the signals for one `thread`, or for the whole process if that is `None`. The
-    /// script's current thread must be the recipient, because the kernel lets a thread forge the
-    /// sender in a `siginfo_t` only when it signals itself.
+    /// Queues the signals for `process` or one of its threads. The script's current thread must be
+    /// the recipient, because the kernel lets a thread forge the sender in a `siginfo_t` only when
+    /// it signals itself.
     pub(crate) fn restore(
         &self,
         process: Id,
-        thread: Option<Id>,
+        recipient: Recipient,
         script: &mut Script,
     ) -> Result<()> {
         for (signal, info) in &self.0 {
-            require(can_wait(*signal), Error::Invalid("pending signal"))?;
+            require(can_stay_pending(*signal), Error::Invalid("pending signal"))?;
 
             let mut info = info.to_vec();
             info.resize(SIGINFO_BYTES, 0);
-            match thread {
-                Some(thread) => {
+            match recipient {
+                Recipient::Thread(thread) => {
                     call!(script, rt_tgsigqueueinfo(process, thread, *signal, &info[..]))
                 }
-                None => call!(script, rt_sigqueueinfo(process, *signal, &info[..])),
+                Recipient::Process => call!(script, rt_sigqueueinfo(process, *signal, &info[..])),
             };
         }
 
@@ -120,8 +128,8 @@ impl Pending {
     }
 }
 
-/// Returns whether a signal has no effect while the copy is built.
-pub(crate) fn can_wait(signal: i32) -> bool {
+/// Returns whether a signal can be pending, without any effect, while the copy is built.
+pub(crate) fn can_stay_pending(signal: i32) -> bool {
     (1..=64).contains(&signal)
         && ![libc::SIGKILL, libc::SIGSTOP, libc::SIGCONT].contains(&signal)
         && !STUB_SIGNALS.contains(&signal)

@@ -106,13 +106,13 @@ impl State {
         baseline: &Baseline,
         now: Clocks,
     ) -> Result<[Script; 2]> {
-        self.ensure_covers(tree)?;
+        self.ensure_describes_exactly(tree)?;
 
         let mut creation = Script::default();
         creation.switch_to(INIT);
         self.namespaces.restore(&baseline.dev, &mut creation)?;
         let held_by_init = self.create_small_files(shared.clone(), &mut creation)?;
-        self.restore_relatives(tree.clone(), &mut creation);
+        self.restore_zombies_and_groups(tree.clone(), &mut creation);
         self.restore_memory(&held_by_init, baseline, &mut creation)?;
 
         let mut activation = self.files.restore(&held_by_init, now, &mut creation)?;
@@ -131,11 +131,12 @@ impl State {
 
     /// Checks that the state describes exactly the processes and threads that the copy has in
     /// `tree`. A thread that the source left out would keep all capabilities.
-    fn ensure_covers(&self, tree: &Tree<'_>) -> Result<()> {
+    fn ensure_describes_exactly(&self, tree: &Tree<'_>) -> Result<()> {
         let zombies: BTreeSet<_> = self.zombies.iter().map(|zombie| zombie.id).collect();
         // A zombie that leads a session is in the tree already. Its exit ends only its main thread,
-        // so it must have no others.
-        let living = tree.keys().filter(|id| !zombies.contains(id) || !tree[id].threads.is_empty());
+        // so one with further threads counts as living, and fails one of the checks below.
+        let will_exit = |id: &Id| zombies.contains(id) && tree[id].threads.is_empty();
+        let living = tree.keys().filter(|id| !will_exit(id));
         require(self.processes.keys().eq(living), Error::Invalid("set of processes"))?;
         require(
             self.files.processes().eq(self.processes.keys()),
@@ -172,7 +173,7 @@ impl State {
         Ok(held)
     }
 
-    fn restore_relatives<'a>(&'a self, mut tree: Tree<'a>, script: &mut Script) {
+    fn restore_zombies_and_groups<'a>(&'a self, mut tree: Tree<'a>, script: &mut Script) {
         for Zombie { id, node, .. } in &self.zombies {
             if !tree.contains_key(id) {
                 tree::fork(*id, node, Origin::of(*id, node, &tree), script);
@@ -199,8 +200,8 @@ impl State {
             segment.create(script)?;
         }
 
+        // Each process's calls run in the background, between two barriers.
         script.push(Step::Barrier);
-
         for (&id, process) in &self.processes {
             script.switch_to(id);
             process.memory.restore(shared, script)?;
@@ -210,11 +211,8 @@ impl State {
 
             // If the target has another vDSO, a proxy takes the place of the original's.
             if let Some(replacement) = &baseline.vdso {
-                process
-                    .vdso
-                    .as_ref()
-                    .ok_or(Error::Invalid("vDSO"))?
-                    .restore(replacement, script)?;
+                let proxy = process.vdso.as_ref().ok_or(Error::Invalid("vDSO"))?;
+                proxy.restore(replacement, script)?;
             }
 
             process.settings.restore_before_files(script)?;
@@ -222,8 +220,9 @@ impl State {
         }
         script.push(Step::Barrier);
 
+        // A System V segment that is marked for removal lasts only while it is mapped.
         for segment in &self.segments {
-            segment.mark(script);
+            segment.restore_lock_and_removal(script);
         }
         // Seals come after the mappings, which they could forbid.
         for memory in &self.shared_memory {

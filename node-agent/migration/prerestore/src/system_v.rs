@@ -43,8 +43,11 @@ impl Unclaimed {
         // `ids` is an array of three `struct ipc_ids`, each of which starts with its number of
         // objects as an `int`.
         let tables = namespace.bytes("ids")?;
-        let [has_semaphores, has_queues, has_segments] =
-            [0, 1, 2].map(|table| tables[table * tables.len() / 3..][..4] != [0; 4]);
+        let table_bytes = tables.len() / 3;
+        let has_objects = |table: usize| !tables[table * table_bytes..].starts_with(&[0; 4]);
+        let has_semaphores = has_objects(0);
+        let has_queues = has_objects(1);
+        let has_segments = has_objects(2);
         require(
             !has_semaphores && !has_queues && !namespace.is_set("mq_queues_count")?,
             Unsupported::Ipc,
@@ -53,10 +56,8 @@ impl Unclaimed {
         let mut lines = BTreeMap::new();
         if has_segments {
             // After a heading, each line describes a segment, with its ID in the second column.
-            for line in in_namespace_of(init.pid, || fs::read_to_string("/proc/sysvipc/shm"))?
-                .lines()
-                .skip(1)
-            {
+            let table = in_namespace_of(init.pid, || fs::read_to_string("/proc/sysvipc/shm"))?;
+            for line in table.lines().skip(1) {
                 let id = line.split_ascii_whitespace().nth(1).and_then(|id| id.parse().ok());
                 lines.insert(id.ok_or(Unsupported::Ipc)?, line.to_owned());
             }
@@ -97,7 +98,7 @@ impl Segment {
     /// Reads the segment that a `line` of `/proc/sysvipc/shm` describes. `mappings` are those of
     /// all processes, each with its host PID.
     fn read(line: &str, mappings: &[(i32, &Mapping)], spec: &SourceSpec) -> Result<Self> {
-        let [key, id, mode, size, _, _, _, user, group, ..] =
+        let [key, id, mode, size, _creator_pid, _last_pid, _attached, user, group, ..] =
             line.split_ascii_whitespace().collect::<Vec<_>>()[..]
         else {
             return Err(Unsupported::Ipc.into());
@@ -125,8 +126,8 @@ impl Segment {
             id,
             key: key.parse().map_err(io::Error::other)?,
             owner: Owner {
-                user: spec.inside(user.parse().map_err(io::Error::other)?)?,
-                group: spec.inside(group.parse().map_err(io::Error::other)?)?,
+                user: spec.id_in_container(user.parse().map_err(io::Error::other)?)?,
+                group: spec.id_in_container(group.parse().map_err(io::Error::other)?)?,
                 mode: u32::from_str_radix(mode, 8).map_err(io::Error::other)?,
             },
             bytes: fs::read(map_files_path(*pid, mapping.span))?.into(),
@@ -152,7 +153,7 @@ impl Segment {
     }
 
     /// Comes after the mappings, which alone keep a removed segment.
-    pub(crate) fn mark(&self, script: &mut Script) {
+    pub(crate) fn restore_lock_and_removal(&self, script: &mut Script) {
         for (bit, command) in MARKS {
             if self.owner.mode & bit != 0 {
                 call!(script, shmctl(self.id, command, 0));

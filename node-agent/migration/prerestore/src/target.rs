@@ -160,7 +160,7 @@ impl ContainerCopy {
 
         let mut script = Script::default();
         script.switch_to(INIT);
-        let vdso = clear_memory(init, &mut script)?;
+        let vdso = unmap_all_but_vdso(init, &mut script)?;
         files::set_streams_aside(&mut script);
         signals::reset_handlers(&mut script);
         clock_offsets.enter(&mut script);
@@ -171,8 +171,8 @@ impl ContainerCopy {
         tracer.run(&script)?;
 
         let replacement = if replaces_vdso { Some(Replacement::new(init, &vdso)?) } else { None };
-        let baseline =
-            Baseline { sandbox, limits, dev: DevLinks::read(init)?.0, vdso: replacement };
+        let (dev, _) = DevLinks::read(init)?;
+        let baseline = Baseline { sandbox, limits, dev, vdso: replacement };
         Ok(Self { blank, tracer, model: Model::new(baseline, AddressSpace::blank(vdso)) })
     }
 
@@ -245,7 +245,7 @@ impl ContainerCopy {
 }
 
 /// Leaves the blank init nothing but the stub and the vDSO, which is returned.
-fn clear_memory(init: i32, script: &mut Script) -> Result<Vec<Span>> {
+fn unmap_all_but_vdso(init: i32, script: &mut Script) -> Result<Vec<Span>> {
     let mut vdso = Vec::new();
     for vma in vmas::list(init)? {
         let span = Span { start: vma.start, end: vma.end };

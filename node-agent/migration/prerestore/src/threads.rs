@@ -16,7 +16,7 @@ use crate::container::{Process, SourceSpec, Thread};
 use crate::credentials::Credentials;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, Step, call};
-use crate::signals::Pending;
+use crate::signals::{Pending, Recipient};
 
 /// `PFA_NO_NEW_PRIVS`, and the four `PFA_SPEC_*` flags that `PR_SET_SPECULATION_CTRL` sets.
 const NO_NEW_PRIVILEGES: u64 = 1;
@@ -68,7 +68,9 @@ impl ThreadState {
         let personality = task.get("personality")?;
         require(personality & !PERSONALITIES == 0, Unsupported::Sandbox)?;
         // Outside a login session, `loginuid` is -1, which is no user of the container.
-        require(!task.has("loginuid") || spec.user(task, "loginuid").is_err(), Unsupported::Login)?;
+        let is_logged_in =
+            task.has("loginuid") && spec.read_id_in_container(task, "loginuid").is_ok();
+        require(!is_logged_in, Unsupported::Login)?;
 
         Ok(Self {
             id: thread.id,
@@ -101,15 +103,15 @@ impl ThreadState {
         script.switch_to(self.id);
         call!(script, prctl(libc::PR_SET_NAME, &*self.name));
         call!(script, set_tid_address(self.tid_address));
-        call!(script, set_robust_list(self.robust_list[0], self.robust_list[1]));
+        let [robust_list_head, robust_list_bytes] = self.robust_list;
+        call!(script, set_robust_list(robust_list_head, robust_list_bytes));
         call!(script, personality(self.personality & PERSONALITIES));
-        if let [_, _, size] = self.signal_stack
-            && size > 0
-        {
+        let [_, _, signal_stack_bytes] = self.signal_stack;
+        if signal_stack_bytes > 0 {
             call!(script, sigaltstack(self.signal_stack, 0));
         }
         self.scheduling.restore(script)?;
-        self.pending.restore(process, Some(self.id), script)?;
+        self.pending.restore(process, Recipient::Thread(self.id), script)?;
 
         // Credentials come late, because the calls above may need the capabilities.
         self.credentials.restore(sandbox, script)?;
@@ -146,21 +148,24 @@ impl Scheduling {
 
     fn restore(&self, script: &mut Script) -> Result<()> {
         const IOPRIO_WHO_PROCESS: i32 = 1;
+        /// As a thread ID, zero stands for the caller.
+        const THIS_THREAD: i32 = 0;
+
         require(
             POLICIES.contains(&(self.policy & !libc::SCHED_RESET_ON_FORK)),
             Error::Invalid("scheduling policy"),
         )?;
 
-        call!(script, setpriority(libc::PRIO_PROCESS, 0, self.nice));
+        call!(script, setpriority(libc::PRIO_PROCESS, THIS_THREAD, self.nice));
         call!(script, prctl(libc::PR_SET_TIMERSLACK, self.timer_slack_ns));
         if self.policy != libc::SCHED_OTHER {
-            call!(script, sched_setscheduler(0, self.policy, [0_u32]));
+            call!(script, sched_setscheduler(THIS_THREAD, self.policy, [0_u32]));
         }
         if let Some(priority) = self.io_priority {
-            call!(script, ioprio_set(IOPRIO_WHO_PROCESS, 0, priority.cast_unsigned()));
+            call!(script, ioprio_set(IOPRIO_WHO_PROCESS, THIS_THREAD, priority.cast_unsigned()));
         }
         if let Some(mask) = &self.affinity {
-            call!(script, sched_setaffinity(0, mask.len(), &mask[..]));
+            call!(script, sched_setaffinity(THIS_THREAD, mask.len(), &mask[..]));
             script.push(Step::ExpectAffinity(mask.to_vec()));
         }
         Ok(())

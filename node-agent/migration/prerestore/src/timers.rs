@@ -103,12 +103,12 @@ impl Clocks {
 
 impl IntervalTimer {
     /// The pending signals must be read later, or an expiry could be missed.
-    pub(crate) fn read(Process { pid, shared, .. }: &Process) -> Result<Option<Self>> {
-        require(shared.bytes("it")?.iter().all(|byte| *byte == 0), Unsupported::Timer)?;
+    pub(crate) fn read(Process { pid, signal_struct, .. }: &Process) -> Result<Option<Self>> {
+        require(signal_struct.bytes("it")?.iter().all(|byte| *byte == 0), Unsupported::Timer)?;
 
-        let interval = Duration::from_nanos(shared.get("it_real_incr")?);
-        let deadline = if is_armed(shared, "real_timer")? {
-            let on_host: u64 = shared.get("real_timer._softexpires")?;
+        let interval = Duration::from_nanos(signal_struct.get("it_real_incr")?);
+        let deadline = if is_armed(signal_struct, "real_timer")? {
+            let on_host: u64 = signal_struct.get("real_timer._softexpires")?;
             Duration::from_nanos(
                 on_host.saturating_add_signed(Clocks::offsets_of(*pid)?.monotonic_ns),
             )

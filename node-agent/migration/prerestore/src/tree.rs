@@ -90,6 +90,27 @@ impl Node {
 /// Lists the processes that forking can recreate, parents first. No ID is used twice, although a
 /// running container may have reused one while it was read.
 pub(crate) fn creation_order(tree: &Tree<'_>) -> Vec<Id> {
+    let mut children = recreatable_children(tree);
+
+    // Walk down from init. A process that reuses an ID is left out with its descendants.
+    let mut order = Vec::new();
+    let mut used_ids = BTreeSet::new();
+    let mut stack = vec![INIT];
+    while let Some(id) = stack.pop() {
+        let Some(node) = tree.get(&id) else { continue };
+        let has_unique_ids = node.threads.iter().chain([&id]).all(|id| used_ids.insert(*id));
+        if has_unique_ids {
+            order.push(id);
+            stack.extend(children.remove(&id).into_iter().flatten().rev());
+        }
+    }
+
+    order
+}
+
+/// Returns, for each process, the children that a fork can put into their sessions. Session leaders
+/// come first.
+fn recreatable_children(tree: &Tree<'_>) -> BTreeMap<Id, Vec<Id>> {
     // Session zero lies outside the container. Session leaders are sorted first.
     let mut candidates: Vec<_> =
         tree.iter().filter(|(_, node)| node.session != 0 && node.has_parent_in(tree)).collect();
@@ -101,26 +122,16 @@ pub(crate) fn creation_order(tree: &Tree<'_>) -> Vec<Id> {
     let mut founders = tree.clone();
     let mut children = BTreeMap::<Id, Vec<Id>>::new();
     for (&id, node) in candidates {
-        if node.inherits_session(tree)
-            || founders.entry(node.session).or_insert(node).has_place_of(node)
-        {
-            children.entry(node.parent).or_default().push(id);
+        if !node.inherits_session(tree) {
+            let founder = founders.entry(node.session).or_insert(node);
+            if !founder.has_place_of(node) {
+                continue;
+            }
         }
+        children.entry(node.parent).or_default().push(id);
     }
 
-    // Walk down from init. A process that reuses an ID is left out with its descendants.
-    let mut order = Vec::new();
-    let mut used_ids = BTreeSet::new();
-    let mut stack = vec![INIT];
-    while let Some(id) = stack.pop() {
-        if let Some(node) = tree.get(&id)
-            && node.threads.iter().chain([&id]).all(|id| used_ids.insert(*id))
-        {
-            order.push(id);
-            stack.extend(children.remove(&id).into_iter().flatten().rev());
-        }
-    }
-    order
+    children
 }
 
 /// Lists what must exit before `have` can grow into `want`, as process and thread, in a safe order.
@@ -155,19 +166,20 @@ pub(crate) fn fork(id: Id, node: &Node, origin: Origin, script: &mut Script) {
             // the process as its own sibling, and exits.
             spawn_child(node.session, node.parent_thread, script);
             call!(script, setsid());
-            spawn(id, libc::CLONE_PARENT, 0, script);
+            spawn_sibling(id, script);
             exit(node.session, 0, script);
             reap(node.session, node.parent, script);
         }
         Origin::Sibling(sibling) => {
             script.switch_to(sibling);
-            spawn(id, libc::CLONE_PARENT, 0, script);
+            spawn_sibling(id, script);
         }
     }
 
     script.switch_to(id);
     call!(script, close_range(0, u32::MAX, 0));
-    if node.session == id {
+    let leads_session = node.session == id;
+    if leads_session {
         call!(script, setsid());
     }
 }
@@ -182,8 +194,10 @@ pub(crate) fn join_groups(groups: &BTreeMap<Id, Id>, script: &mut Script) {
 
     for (group, members) in by_group {
         let has_leader = members.contains(&group);
+        let first_member = members[0];
         if !has_leader {
-            spawn_child(group, members[0], script);
+            // A group's ID is that of its leader, so the stand-in gets that ID.
+            spawn_child(group, first_member, script);
         }
 
         // The leader goes first, which creates the group.
@@ -194,7 +208,7 @@ pub(crate) fn join_groups(groups: &BTreeMap<Id, Id>, script: &mut Script) {
 
         if !has_leader {
             exit(group, 0, script);
-            reap(group, members[0], script);
+            reap(group, first_member, script);
         }
     }
 }
@@ -219,6 +233,11 @@ fn spawn_child(id: Id, parent: Id, script: &mut Script) {
     script.switch_to(parent);
     spawn(id, 0, libc::SIGCHLD, script);
     script.switch_to(id);
+}
+
+/// Forks a process that gets the current one's parent, and its exit signal.
+fn spawn_sibling(id: Id, script: &mut Script) {
+    spawn(id, libc::CLONE_PARENT, 0, script);
 }
 
 fn spawn(id: Id, flags: i32, exit_signal: i32, script: &mut Script) {

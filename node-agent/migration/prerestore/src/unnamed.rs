@@ -55,27 +55,9 @@ impl SmallFile {
         check(original, spec)?;
         let file = original.open()?;
         let metadata = file.metadata()?;
-        require(
-            rustix::fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0) == 0,
-            original.unsupported(),
-        )?;
-
-        let mut extents = Vec::new();
-        let mut total_bytes = 0;
-        for_each_extent(&file, 0..metadata.len(), |extent| {
-            // `check` has counted only allocated blocks, but some file systems report holes as
-            // data.
-            total_bytes += extent.end - extent.start;
-            if total_bytes > BYTES_MAX {
-                return Err(io::ErrorKind::FileTooLarge.into());
-            }
-
-            let mut bytes = vec![0; extent.clone().count()];
-            file.read_exact_at(&mut bytes, extent.start)?;
-            extents.push((extent.start, bytes.into()));
-
-            Ok(())
-        })?;
+        let xattr_list_bytes = rustix::fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0);
+        require(xattr_list_bytes == 0, original.unsupported())?;
+        let extents = read_extents(&file, metadata.len())?;
 
         let mut name = original.name.clone();
         let mut directory = None;
@@ -138,6 +120,26 @@ impl SmallFile {
         set_times(fd, self.times, script);
         Ok(())
     }
+}
+
+/// Reads a file's data without its holes, as pieces with their offsets.
+fn read_extents(file: &std::fs::File, size_bytes: u64) -> io::Result<Vec<(u64, ByteBuf)>> {
+    let mut extents = Vec::new();
+    let mut total_bytes = 0;
+    for_each_extent(file, 0..size_bytes, |extent| {
+        // `check` has counted only allocated blocks, but some file systems report holes as data.
+        total_bytes += extent.end - extent.start;
+        if total_bytes > BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+
+        let mut bytes = vec![0; extent.clone().count()];
+        file.read_exact_at(&mut bytes, extent.start)?;
+        extents.push((extent.start, bytes.into()));
+        Ok(())
+    })?;
+
+    Ok(extents)
 }
 
 fn times_of(file: &std::fs::Metadata) -> Times {

@@ -10,7 +10,7 @@ use crate::budget::{LAYOUT_BYTES_MAX, UPDATE_BYTES_MAX};
 use crate::container::Process;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::mappings::{Backing, Listing, Mapping};
-use crate::paths::is_allowed;
+use crate::paths::is_safe_to_open;
 use crate::shared_memory::SharedLayout;
 use crate::state::TaskState;
 use crate::timers::Clocks;
@@ -83,7 +83,7 @@ impl Update {
         require(bytes.len() <= UPDATE_BYTES_MAX, Error::Invalid("size"))?;
         let update: Self = postcard::from_bytes(bytes)?;
         require(bytes.len() <= update.bytes_max(), Error::Invalid("size"))?;
-        require(update.mapped_paths().into_iter().all(is_allowed), Error::Invalid("path"))?;
+        require(update.mapped_paths().into_iter().all(is_safe_to_open), Error::Invalid("path"))?;
         Ok(update)
     }
 

@@ -88,38 +88,17 @@ impl Proxy {
             .ok_or(Unsupported::Vdso)?;
 
         let exists = address != real.start;
+        let mut images = follow_proxies(pid, listing, address, &real)?;
+        images.push(real);
 
-        // CRIU adds a proxy for each new kernel, so several may lead up to the real vDSO. Follow
-        // the jumps of `clock_gettime` through them.
-        let mut chain = Vec::new();
-        let mut next = address;
-        while !real.contains(&next) {
-            let mapping = listing
-                .early
-                .iter()
-                .find(|mapping| (mapping.span.start..mapping.span.end).contains(&next));
-            let Span { start, end } = mapping.ok_or(Unsupported::Vdso)?.span;
-            require(
-                end - start <= IMAGE_BYTES_MAX && chain.len() < PROXIES_MAX,
-                Unsupported::Vdso,
-            )?;
+        // The first image is the one that the process has found.
+        let starts_at_address = images[0].start == address;
+        let is_in_use =
+            instruction_pointers.any(|pointer| images.iter().any(|image| image.contains(&pointer)));
+        require(starts_at_address && !is_in_use, Unsupported::Vdso)?;
+        require(handler_returns(&[pid])?.is_empty(), Unsupported::Vdso)?;
 
-            let image = read_memory(pid, start..end)?;
-            next = functions(&image)?
-                .get("clock_gettime")
-                .and_then(|offset| jump_target(&image[*offset..]))
-                .ok_or(Unsupported::Vdso)?;
-            chain.push(start..end);
-        }
-        chain.push(real);
-
-        let is_inside = instruction_pointers
-            .any(|position| chain.iter().any(|range| range.contains(&position)));
-        require(
-            chain[0].start == address && !is_inside && handler_returns(&[pid])?.is_empty(),
-            Unsupported::Vdso,
-        )?;
-        Ok(Self { address, image: read_memory(pid, chain.swap_remove(0))?.into(), exists })
+        Ok(Self { address, image: read_memory(pid, images.swap_remove(0))?.into(), exists })
     }
 
     pub(crate) fn restore(&self, replacement: &Replacement, script: &mut Script) -> Result<()> {
@@ -179,6 +158,35 @@ impl Replacement {
         }
         Ok(patched)
     }
+}
+
+/// Returns the addresses of the proxies that lead from `address` to the `real` vDSO, by following
+/// the jumps of `clock_gettime`. There may be several, because CRIU adds one for each new kernel.
+fn follow_proxies(
+    pid: i32,
+    listing: &Listing,
+    address: u64,
+    real: &Range<u64>,
+) -> Result<Vec<Range<u64>>> {
+    let mut proxies = Vec::new();
+    let mut next = address;
+    while !real.contains(&next) {
+        let mapping = listing
+            .early
+            .iter()
+            .find(|mapping| (mapping.span.start..mapping.span.end).contains(&next));
+        let Span { start, end } = mapping.ok_or(Unsupported::Vdso)?.span;
+        require(end - start <= IMAGE_BYTES_MAX && proxies.len() < PROXIES_MAX, Unsupported::Vdso)?;
+
+        let image = read_memory(pid, start..end)?;
+        next = functions(&image)?
+            .get("clock_gettime")
+            .and_then(|offset| jump_target(&image[*offset..]))
+            .ok_or(Unsupported::Vdso)?;
+        proxies.push(start..end);
+    }
+
+    Ok(proxies)
 }
 
 /// Returns the offsets of an image's functions, by their names without `__vdso_`.

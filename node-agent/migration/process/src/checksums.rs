@@ -174,17 +174,21 @@ pub fn for_each_extent(
     let mut at = range.start;
     let end = range.end.min(file.metadata()?.len());
     while at < end {
-        let start = match seek(file, SeekFrom::Data(at)) {
+        let data_start = match seek(file, SeekFrom::Data(at)) {
+            Ok(offset) => offset,
             // The rest of the file is a hole.
             Err(Errno::NXIO) => break,
-            start => start?,
+            Err(errno) => return Err(errno.into()),
         };
-        if start >= end {
+        if data_start >= end {
             break;
         }
+        let data_end = seek(file, SeekFrom::Hole(data_start))?;
 
-        at = seek(file, SeekFrom::Hole(start))?.next_multiple_of(PAGE as u64).min(end);
-        visit(start - start % PAGE as u64..at)?;
+        let extent_start = data_start - data_start % PAGE as u64;
+        let extent_end = data_end.next_multiple_of(PAGE as u64).min(end);
+        visit(extent_start..extent_end)?;
+        at = extent_end;
     }
 
     Ok(())
@@ -209,6 +213,7 @@ fn difference(source: Option<&ItemChecksums>, target: Option<&ItemChecksums>) ->
     let regions = source.regions.keys().chain(target.regions.keys());
     let different: BTreeSet<_> =
         regions.filter(|region| source.regions.get(region) != target.regions.get(region)).collect();
+    // If no region differs, the two are the same.
     let first_offset = different.first()?.saturating_mul(REGION_BYTES);
 
     let more = if different.len() > 1 {

@@ -105,10 +105,10 @@ impl Freezer {
                 // A thread in execve(2) waits for its siblings to exit, which they can't while
                 // frozen. A brief thaw breaks that deadlock.
                 if self.interface == Interface::V1 && started.elapsed() > BRIEF_THAW_AFTER {
-                    self.set(false)?;
+                    self.thaw()?;
                     thread::sleep(BRIEF_THAW_DURATION);
                 }
-                self.set(true)?;
+                self.set_frozen(true)?;
                 last_request = Some(Instant::now());
             }
 
@@ -155,7 +155,7 @@ impl Freezer {
     /// # Errors
     /// Fails if the freezer's control file can't be written, as when the cgroup has been removed.
     pub fn thaw(&self) -> Result<(), FreezerError> {
-        self.set(false)
+        self.set_frozen(false)
     }
 
     /// Returns whether all threads in the cgroup are frozen.
@@ -197,7 +197,7 @@ impl Freezer {
         Ok(all.into_iter().flat_map(|(_, pids)| pids).collect())
     }
 
-    fn set(&self, frozen: bool) -> Result<(), FreezerError> {
+    fn set_frozen(&self, frozen: bool) -> Result<(), FreezerError> {
         let (name, value) = match (self.interface, frozen) {
             (Interface::V1, true) => ("freezer.state", "FROZEN"),
             (Interface::V1, false) => ("freezer.state", "THAWED"),

@@ -134,16 +134,15 @@ impl KernelThread {
     ) -> io::Result<Vec<(i32, T)>> {
         // Usually nothing is found, which one listing of all threads shows quickly. That listing
         // lacks their IDs, so otherwise each thread is looked up by its ID, which is much slower.
-        let mut selected = Vec::new();
-        if Self::all_of(pid)?.into_iter().all(|thread| matches!(inspect(thread), Ok(None))) {
-            return Ok(selected);
+        let finds_nothing = |thread| matches!(inspect(thread), Ok(None));
+        if Self::all_of(pid)?.into_iter().all(finds_nothing) {
+            return Ok(Vec::new());
         }
 
-        for task in Process::new(pid)
-            .and_then(|process| process.tasks())
-            .map_err(io::Error::other)?
-            .flatten()
-        {
+        let tasks =
+            Process::new(pid).and_then(|process| process.tasks()).map_err(io::Error::other)?;
+        let mut selected = Vec::new();
+        for task in tasks.flatten() {
             if let Some(thread) = Self::find(task.tid)?
                 && let Some(finding) = inspect(thread)?
             {

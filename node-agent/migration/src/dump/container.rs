@@ -79,6 +79,7 @@ impl ContainerDump {
     /// is the memory that CRIU must leave out. Returns with the container frozen and CRIU waiting
     /// at its `post-dump` hook, so that the caller can still kill or release the container.
     pub(super) fn dump(&mut self, excluded: &ExcludedMemory) -> Result<DumpReport, DumpError> {
+        // `freeze` hasn't got the lock that keeps new processes out.
         if self.exec_lock.is_none() {
             return Err(HookRefusal::because(
                 "an exec command is starting in the container; try again",
@@ -91,21 +92,23 @@ impl ContainerDump {
         // These jobs run in the background while CRIU seizes the threads.
         let inspection = EarlyInspection::start(&self.spec);
         let spec = self.spec.clone();
-        let manifest = BackgroundJob::spawn(move || begin_manifest(&spec));
+        let manifest_job = BackgroundJob::spawn(move || begin_manifest(&spec));
         let pids = self.spec.freezer.pids().map_err(refused)?;
         let handler_search = BackgroundJob::spawn(move || vdso::handler_returns(&pids));
         self.run_until(&CriuEvent::QueryExtFiles)?;
 
         // The threads are stopped, and CRIU hasn't changed their registers yet.
-        self.recheck()?;
+        self.repeat_checks()?;
         let handler_returns = handler_search.join().context("search for signal handlers")?;
         waits::repeat_interrupted(self.criu_pid(), &self.spec.freezer)
             .context("preserve interrupted system calls")?;
+
+        // The snapshot is the state that the target verifies its restore against.
         let started = Instant::now();
         let snapshot = inspection.finish(&self.spec).map_err(refused)?;
         let mut snapshot_time = started.elapsed();
 
-        let has_excluded = self.exclude(excluded)?;
+        let is_memory_excluded = self.hide_from_criu(excluded)?;
         self.run_until(&CriuEvent::PostDump)?;
 
         let started = Instant::now();
@@ -115,11 +118,14 @@ impl ContainerDump {
         // CRIU has thawed the cgroup, and holds the threads by ptrace alone. They must stay stopped
         // even if CRIU is killed.
         self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(refused)?;
-        let mut manifest = manifest.join().map_err(refused)?;
+        let mut manifest = manifest_job.join().map_err(refused)?;
         manifest.handler_returns = handler_returns;
         self.complete_images(manifest)?;
 
-        Ok(DumpReport { snapshot_time, memory_excluded: has_excluded.load(Ordering::Relaxed) })
+        Ok(DumpReport {
+            snapshot_time,
+            memory_excluded: is_memory_excluded.load(Ordering::Relaxed),
+        })
     }
 
     pub(super) fn kill(&mut self) -> Result<(), DumpError> {
@@ -143,7 +149,7 @@ impl ContainerDump {
     }
 
     /// Repeats the checks that the container could have undone since the freeze.
-    fn recheck(&self) -> Result<(), DumpError> {
+    fn repeat_checks(&self) -> Result<(), DumpError> {
         let DumpSpec { init, freezer, .. } = &self.spec;
         if let Some(blocker) = inspect_seized(*init, freezer).map_err(refused)? {
             return Err(HookRefusal::because(blocker.to_string()).into());
@@ -161,7 +167,7 @@ impl ContainerDump {
     }
 
     /// Returns a flag that is set once the memory is hidden from CRIU.
-    fn exclude(&self, excluded: &ExcludedMemory) -> Result<Arc<AtomicBool>, DumpError> {
+    fn hide_from_criu(&self, excluded: &ExcludedMemory) -> Result<Arc<AtomicBool>, DumpError> {
         if excluded.is_empty() {
             return Ok(Arc::default());
         }

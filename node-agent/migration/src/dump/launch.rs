@@ -81,13 +81,14 @@ fn environment(spec: &DumpSpec, view: &MountView) -> Result<CriuEnvironment, OsE
 /// Builds CRIU's dump request, and writes the config file that it refers to.
 fn request(spec: &DumpSpec, directories: &Directories) -> Result<CriuRequest, OsError> {
     let Directories { images, logs, view } = directories;
-    let config = spec.logs.join(CRIU_CONFIG.0);
-    fs::write(&config, CRIU_CONFIG.1).path_context("write", &config)?;
+    let (config_name, config_text) = CRIU_CONFIG;
+    let config = spec.logs.join(config_name);
+    fs::write(&config, config_text).path_context("write", &config)?;
 
     // External resources aren't dumped. The restore supplies its own for each key.
     let mount = |path: &PathBuf| format!("mnt[{}]:{}", path.display(), mount_key(path));
     let mut external: Vec<_> = spec.mounts.iter().map(mount).collect();
-    external.extend(shared_pids(spec)?);
+    external.extend(shared_pid_namespace(spec)?);
     external.extend(terminals::external(&view.root()));
 
     let options = CriuOptions {
@@ -110,7 +111,7 @@ fn request(spec: &DumpSpec, directories: &Directories) -> Result<CriuRequest, Os
 
 /// Returns CRIU's `--external` argument for a PID namespace that belongs to another container, if
 /// the dumped container shares one.
-fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, OsError> {
+fn shared_pid_namespace(spec: &DumpSpec) -> Result<Option<String>, OsError> {
     if spec.shares != Some(SharedNamespaces::Processes) {
         return Ok(None);
     }

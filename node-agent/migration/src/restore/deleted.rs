@@ -27,9 +27,14 @@ pub(super) fn hand_over(
 ) -> Result<(), RestoreError> {
     let has_deleted =
         received.iter().any(|file| matches!(file.origin.kind, MemfdKind::Deleted { .. }));
-    let ghosts = if has_deleted { ghosts::list(&spec.images)? } else { Vec::new() };
+    if !has_deleted {
+        return Ok(());
+    }
+
+    let ghosts = ghosts::list(&spec.images)?;
     for ReceivedMemfd { origin, .. } in received {
         let MemfdKind::Deleted { mount } = &origin.kind else { continue };
+        // A mount that isn't listed is the container's root.
         let mount_on_node = spec
             .mounts
             .iter()
@@ -42,9 +47,9 @@ pub(super) fn hand_over(
 
         // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits. A
         // ghost without a size is small, and complete in the images.
-        let ghosts_of_file = ghosts.iter().filter(|ghost| ghost.id == id);
-        for (ghost, size) in ghosts_of_file.filter_map(|ghost| Some((ghost, ghost.size?))) {
-            complete(&file, ghost, size, spec)
+        for ghost in ghosts.iter().filter(|ghost| ghost.id == id) {
+            let Some(size) = ghost.size else { continue };
+            apply_ghost_attributes(&file, ghost, size, spec)
                 .context("set the size, owner and times of a deleted file")?;
             for suffix in ghosts::use_stand_ins(&spec.images, ghost, &mount.join(&name))? {
                 fs::hard_link(&file, mount_on_node.join(format!("{name}{suffix}")))
@@ -58,7 +63,12 @@ pub(super) fn hand_over(
     Ok(())
 }
 
-fn complete(path: &Path, ghost: &Ghost, size: u64, spec: &RestoreSpec) -> io::Result<()> {
+fn apply_ghost_attributes(
+    path: &Path,
+    ghost: &Ghost,
+    size: u64,
+    spec: &RestoreSpec,
+) -> io::Result<()> {
     let file = File::options().write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
     let Ghost { uid, gid, mode, times, .. } = *ghost;
     set_attributes(file.as_fd(), MemfdAttributes { uid, gid, mode, size, seals: 0 }, spec)?;

@@ -8,7 +8,7 @@ use dray_criu::memfds::{MemfdAttributes, inherit_key, make_external, memfd_key};
 use dray_criu::rpc::InheritFd;
 use dray_linux::error::OsContext;
 use dray_memory::pages::{MemfdKind, ReceivedMemfd};
-use dray_process::inject::inject_syscalls;
+use dray_process::inject::{InjectError, inject_syscalls};
 use rustix::fs::{Gid, Mode, SealFlags, Uid, fchmod, fchown, fcntl_add_seals, ftruncate};
 
 use super::{RestoreError, RestoreSpec};
@@ -42,19 +42,24 @@ pub(super) fn hand_over(
         set_attributes(file.as_fd(), attributes, spec)
             .context("set the size and owner of a memfd")?;
 
-        let fd = inject_syscalls(criu_pid, |session| {
-            let fd = session.install_fd(file.as_fd())?;
-            // Clear close-on-exec, because CRIU's wrapper script may not have called exec yet.
-            let arguments =
-                [fd, libc::F_SETFD, 0, 0, 0, 0].map(|number| number.cast_unsigned().into());
-            session.syscall(libc::SYS_fcntl, arguments).map(|_| fd)
-        });
-        inherited.push(InheritFd { key: inherit_key(key), fd: fd.map_err(RestoreError::Memfd)? });
-
+        let fd = install_in_criu(criu_pid, file.as_fd()).map_err(RestoreError::Memfd)?;
+        inherited.push(InheritFd { key: inherit_key(key), fd });
         seals.0.push((file, SealFlags::from_bits_retain(attributes.seals)));
     }
 
     Ok((inherited, seals))
+}
+
+/// Gives the waiting CRIU a duplicate of `file`, and returns its number there.
+fn install_in_criu(criu_pid: i32, file: BorrowedFd<'_>) -> Result<i32, InjectError> {
+    inject_syscalls(criu_pid, |session| {
+        let fd = session.install_fd(file)?;
+
+        // Clear close-on-exec, because CRIU's wrapper script may not have called exec yet.
+        let arguments = [fd, libc::F_SETFD, 0, 0, 0, 0].map(|number| number.cast_unsigned().into());
+        session.syscall(libc::SYS_fcntl, arguments)?;
+        Ok(fd)
+    })
 }
 
 pub(super) fn set_attributes(

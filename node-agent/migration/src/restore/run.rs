@@ -40,12 +40,12 @@ pub(super) struct RestoreRun<'a> {
     spec: &'a RestoreSpec,
     inputs: RestoreInputs,
     snapshot_loader: Option<SnapshotLoader>,
-    expected: Option<RestoreVerifier>,
+    verifier: Option<RestoreVerifier>,
     /// The verification error, if verification failed.
     verify_error: Option<VerifyError>,
     /// Whether the container has been thawed, after which it no longer depends on CRIU.
-    is_released: bool,
-    criu: i32,
+    is_thawed: bool,
+    criu_pid: i32,
     /// Init PID of the task's main container, and the namespaces shared with it.
     joins: Option<(i32, SharedNamespaces)>,
     joiner: Option<NamespaceJoiner>,
@@ -57,23 +57,24 @@ pub(super) struct RestoreRun<'a> {
 }
 
 impl<'a> RestoreRun<'a> {
-    /// Starts tracking a CRIU restore. `main` is the init PID of the container whose namespaces the
-    /// restored container shares.
+    /// Starts tracking a CRIU restore. `main_init` is the init PID of the container whose
+    /// namespaces the restored container shares.
     pub(super) fn new(
         spec: &'a RestoreSpec,
         inputs: RestoreInputs,
-        (criu, main): (i32, Option<i32>),
+        criu_pid: i32,
+        main_init: Option<i32>,
         hook: &'a mut dyn FnMut(CriuNotification) -> HookResult,
     ) -> Self {
         Self {
             spec,
             inputs,
             snapshot_loader: Some(SnapshotLoader::start(&spec.images)),
-            expected: None,
+            verifier: None,
             verify_error: None,
-            is_released: false,
-            criu,
-            joins: main.zip(spec.shares),
+            is_thawed: false,
+            criu_pid,
+            joins: main_init.zip(spec.shares),
             joiner: None,
             tracer: None,
             hook,
@@ -89,41 +90,48 @@ impl<'a> RestoreRun<'a> {
         mut self,
         result: Result<(), CriuSessionError>,
     ) -> Result<RestoredContainer, RestoreError> {
-        self.phases.resume = self.lap();
+        self.phases.resume = self.end_phase();
         // Once the container has been thawed, it no longer depends on CRIU, even if CRIU fails.
-        let Some(cause) = result.err().filter(|_| !self.is_released) else {
-            return Ok(RestoredContainer {
-                // If CRIU hasn't reported a PID, the shim rejects this invalid one.
-                init: self.init.unwrap_or(-1),
-                phases: self.phases,
-                added_restrictions: self.inputs.added_restrictions,
-            });
-        };
+        if let Err(cause) = result
+            && !self.is_thawed
+        {
+            self.kill_all();
+            kill_orphan(&cause, self.init);
+            return Err(self.into_error(cause));
+        }
 
-        self.kill_all();
-        kill_orphan(&cause, self.init);
-        // CRIU only knows that it was aborted or killed, so prefer the error that caused that.
-        Err(match (self.verify_error, self.joiner.and_then(NamespaceJoiner::failure), cause) {
+        Ok(RestoredContainer {
+            // If CRIU hasn't reported a PID, the shim rejects this invalid one.
+            init: self.init.unwrap_or(-1),
+            phases: self.phases,
+            added_restrictions: self.inputs.added_restrictions,
+        })
+    }
+
+    /// CRIU only knows that it was aborted or killed, so this prefers the error that caused that.
+    fn into_error(self, cause: CriuSessionError) -> RestoreError {
+        match (self.verify_error, self.joiner.and_then(NamespaceJoiner::failure), cause) {
             (Some(error), ..) => RestoreError::Verify(error),
             (None, Some(failure), CriuSessionError::Exited { .. }) => RestoreError::Join(failure),
             (None, _, cause) => RestoreError::Criu { images: self.spec.images.clone(), cause },
-        })
+        }
     }
 
     /// Does Dray's part of one CRIU hook, and calls the caller's `hook`. The time spent is added to
     /// the phase that it belongs to. An error aborts the restore.
     pub(super) fn handle_notification(&mut self, notification: CriuNotification) -> HookResult {
-        let criu_time = self.lap();
+        let criu_time = self.end_phase();
         self.phases.restore += criu_time;
         self.init = notification.pid.or(self.init);
-        self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
-        self.trace(&notification.event)?;
+        self.join_shared_namespaces(&notification.event)
+            .map_err(|cause| refusal(&RestoreError::Join(cause)))?;
+        self.fix_terminals_and_zombies(&notification.event)?;
 
         match notification.event {
             CriuEvent::SetupNamespaces => {
                 self.enter_cgroups()?;
                 let result = (self.hook)(notification);
-                self.phases.network = self.lap();
+                self.phases.network = self.end_phase();
                 result
             }
             CriuEvent::PostRestore => self.post_restore(notification),
@@ -134,9 +142,9 @@ impl<'a> RestoreRun<'a> {
                 .inspect_err(|_| self.kill_with_criu()),
             CriuEvent::PostResume => {
                 let result = self.verify().and_then(|()| (self.hook)(notification));
-                let held_time = self.lap();
+                let held_time = self.end_phase();
                 self.phases.held += held_time;
-                result.and_then(|()| self.release())
+                result.and_then(|()| self.thaw())
             }
             _ => (self.hook)(notification),
         }
@@ -146,24 +154,22 @@ impl<'a> RestoreRun<'a> {
     /// what CRIU doesn't: nested cgroups, seals, state from the source's snapshot, and file locks.
     fn post_restore(&mut self, notification: CriuNotification) -> HookResult {
         self.inputs.cgroups.populate(&self.freezer()?).map_err(|error| refusal(&error))?;
-        std::mem::take(&mut self.inputs.seals)
-            .add()
-            .context("seal a memfd")
-            .map_err(|error| refusal(&error))?;
-        self.load_expected()?;
+        let seals = std::mem::take(&mut self.inputs.seals);
+        seals.add().context("seal a memfd").map_err(|error| refusal(&error))?;
+        self.reapply_snapshot()?;
 
-        // Locks come after `load_expected`, which may replace descriptors. Closing a descriptor
+        // Locks come after the snapshot, which may replace descriptors. Closing a descriptor
         // releases its file's locks.
         self.reacquire_locks()?;
-        let post_restore_time = self.lap();
+        let post_restore_time = self.end_phase();
         self.phases.restore += post_restore_time;
 
         let result = (self.hook)(notification);
-        for expected in self.expected.iter_mut() {
-            expected.start_early_inspection(self.spec.verify);
+        if let Some(verifier) = &mut self.verifier {
+            verifier.start_early_inspection(self.spec.verify);
         }
 
-        self.phases.held = self.lap();
+        self.phases.held = self.end_phase();
         result
     }
 
@@ -182,13 +188,14 @@ impl<'a> RestoreRun<'a> {
             .ok_or_else(|| HookRefusal::because("CRIU did not report the PID of the restored init"))
     }
 
-    /// Loads the expected state against which the restored container is verified.
-    fn load_expected(&mut self) -> HookResult {
+    /// Reapplies those parts of the source's snapshot that only the restored processes can set, and
+    /// keeps the snapshot for the verification.
+    fn reapply_snapshot(&mut self) -> HookResult {
         let init = self.init()?;
         let freezer = self.freezer()?;
-        let expected =
+        let verifier =
             self.snapshot_loader.take().map(|loader| loader.finish(init, &freezer, self.spec));
-        self.expected = expected.transpose().map_err(|error| refusal(&error))?;
+        self.verifier = verifier.transpose().map_err(|error| refusal(&error))?;
         Ok(())
     }
 
@@ -197,18 +204,18 @@ impl<'a> RestoreRun<'a> {
     }
 
     fn verify(&mut self) -> HookResult {
-        let expected = self
-            .expected
+        let verifier = self
+            .verifier
             .as_mut()
             .ok_or_else(|| HookRefusal::because("CRIU skipped the post-restore notification"))?;
-        expected
+        verifier
             .verify(self.spec, &self.inputs.added_restrictions)
             .map_err(|error| refusal(self.verify_error.insert(error)))
     }
 
-    fn release(&mut self) -> HookResult {
+    fn thaw(&mut self) -> HookResult {
         self.freezer()?.thaw().map_err(|error| refusal(&error))?;
-        self.is_released = true;
+        self.is_thawed = true;
         Ok(())
     }
 
@@ -222,14 +229,14 @@ impl<'a> RestoreRun<'a> {
     /// would wait forever for the killed processes.
     fn kill_with_criu(&self) {
         self.kill_all();
-        let _ended = kill(Pid::from_raw(self.criu), Signal::SIGKILL);
+        let _ended = kill(Pid::from_raw(self.criu_pid), Signal::SIGKILL);
     }
 
     /// Makes the restored init join the namespaces that it shares with the task's main container.
-    fn join(&mut self, event: &CriuEvent) -> io::Result<()> {
+    fn join_shared_namespaces(&mut self, event: &CriuEvent) -> io::Result<()> {
         let Some((main, shares)) = self.joins else { return Ok(()) };
         if *event == CriuEvent::PreRestore {
-            self.joiner = Some(NamespaceJoiner::start(self.criu, main, shares)?);
+            self.joiner = Some(NamespaceJoiner::start(self.criu_pid, main, shares)?);
         }
         if *event == CriuEvent::SetupNamespaces
             && let Some(joiner) = self.joiner.take()
@@ -240,7 +247,7 @@ impl<'a> RestoreRun<'a> {
     }
 
     /// Corrects the terminals and zombies while CRIU creates the processes.
-    fn trace(&mut self, event: &CriuEvent) -> HookResult {
+    fn fix_terminals_and_zombies(&mut self, event: &CriuEvent) -> HookResult {
         let RestoreInputs { terminals, zombies, .. } = &self.inputs;
 
         if *event == CriuEvent::PostSetupNamespaces {
@@ -279,7 +286,8 @@ impl<'a> RestoreRun<'a> {
         entered.map_err(|error| refusal(&error))
     }
 
-    fn lap(&mut self) -> Duration {
+    /// Returns the time since the previous call, or since the restore started.
+    fn end_phase(&mut self) -> Duration {
         let now = Instant::now();
         now.duration_since(std::mem::replace(&mut self.since, now))
     }

@@ -188,27 +188,22 @@ fn offered_by_v2(mount_point: &Path) -> String {
 fn own_cgroup(
     mountinfo: &str,
     memberships: &str,
-    v2_controllers: &dyn Fn(&Path) -> String,
+    read_v2_controllers: &dyn Fn(&Path) -> String,
 ) -> Cgroup {
     let paths = parse_memberships(memberships);
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
     for mount in mounts(mountinfo) {
-        let options = || mount.super_options.split(',');
-        // `key` is a name by which `/proc/self/cgroup` lists the hierarchy: any of its controllers
-        // for v1, and the empty string for v2.
-        let (version, mut controllers, key) = match mount.fs_type {
-            "cgroup" => {
-                let key =
-                    options().find(|option| v1_controller(option).is_some()).unwrap_or_default();
-                (CgroupVersion::V1, options().filter_map(v1_controller).collect(), key)
-            }
-            "cgroup2" => {
-                (CgroupVersion::V2, parse_v2_controllers(&v2_controllers(&mount.point)), "")
-            }
+        let version = match mount.fs_type {
+            "cgroup" => CgroupVersion::V1,
+            "cgroup2" => CgroupVersion::V2,
             _other => continue,
         };
+        let mut controllers = match version {
+            CgroupVersion::V1 => mount.super_options.split(',').filter_map(v1_controller).collect(),
+            CgroupVersion::V2 => parse_v2_controllers(&read_v2_controllers(&mount.point)),
+        };
 
-        // A hierarchy can be mounted more than once.
+        // A hierarchy can be mounted more than once. Only its first usable mount counts.
         for known in hierarchies.iter().filter(|known| known.version == version) {
             controllers.retain(|controller| !known.controllers.contains(controller));
         }
@@ -216,8 +211,7 @@ fn own_cgroup(
             continue;
         }
 
-        let membership = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
-        if let Some((_, path)) = membership {
+        if let Some(path) = own_path(&paths, &mount, version) {
             let dir = directory_of(&mount, version, path);
             hierarchies.push(Hierarchy { version, controllers, mount_point: mount.point, dir });
         }
@@ -225,6 +219,23 @@ fn own_cgroup(
 
     prefer_v2(&mut hierarchies);
     Cgroup { hierarchies }
+}
+
+/// Looks up this process's cgroup path in the hierarchy of `mount`. `paths` is the parsed
+/// `/proc/self/cgroup`, which names a v1 hierarchy by its controllers, and v2 by an empty list.
+fn own_path<'a>(
+    paths: &BTreeMap<&str, &'a str>,
+    mount: &MountEntry<'_>,
+    version: CgroupVersion,
+) -> Option<&'a str> {
+    let wanted = match version {
+        CgroupVersion::V1 => {
+            mount.super_options.split(',').find(|option| v1_controller(option).is_some())?
+        }
+        CgroupVersion::V2 => "",
+    };
+    let (_, path) = paths.iter().find(|(names, _)| names.split(',').any(|name| name == wanted))?;
+    Some(*path)
 }
 
 /// Assigns each cgroup controller to a single hierarchy, preferring v2. Device control is always

@@ -91,10 +91,10 @@ impl Cgroup {
             usage.read_memory(hierarchy)?;
         }
         if let Some(hierarchy) = self.hierarchy(Controller::Pids) {
-            usage.pids = number(&hierarchy.dir, "pids.current")?;
+            usage.pids = read_number(&hierarchy.dir, "pids.current")?;
         }
         if let Some(hierarchy) = self.hierarchy(Controller::Io) {
-            usage.io = io(hierarchy)?;
+            usage.io = read_io(hierarchy)?;
         }
 
         Ok(usage)
@@ -131,8 +131,8 @@ impl Cgroup {
         Ok(match version {
             // v1 does not record whose limit caused a kill. Its peak usage includes page cache.
             CgroupVersion::V1 => {
-                number(dir, "memory.max_usage_in_bytes")? + SLACK_BYTES
-                    >= number(dir, "memory.limit_in_bytes")?
+                read_number(dir, "memory.max_usage_in_bytes")? + SLACK_BYTES
+                    >= read_number(dir, "memory.limit_in_bytes")?
             }
             CgroupVersion::V2 => keyed(dir, "memory.events", "oom")? > 0,
         })
@@ -178,35 +178,32 @@ impl CgroupUsage {
         let ticks = read_existing(&dir.join("cpuacct.stat"))?;
         [self.user_us, self.system_us] = ["user", "system"]
             .map(|key| value(&ticks, key) * 1_000_000 / procfs::ticks_per_second());
-        self.cpu_us = number(dir, "cpuacct.usage")? / 1000;
+        self.cpu_us = read_number(dir, "cpuacct.usage")? / 1000;
         Ok(())
     }
 
     fn read_memory(&mut self, hierarchy: &Hierarchy) -> Result<(), CgroupError> {
-        let (file, keys) = match hierarchy.version {
-            CgroupVersion::V1 => (
-                "memory.usage_in_bytes",
-                ["total_inactive_file", "total_active_file", "total_rss", "total_cache"],
-            ),
-            CgroupVersion::V2 => {
-                ("memory.current", ["inactive_file", "active_file", "anon", "file"])
-            }
+        let v1_or_v2 = |v1: &'static str, v2: &'static str| match hierarchy.version {
+            CgroupVersion::V1 => v1,
+            CgroupVersion::V2 => v2,
         };
-        self.memory_bytes = number(&hierarchy.dir, file)?;
+        self.memory_bytes =
+            read_number(&hierarchy.dir, v1_or_v2("memory.usage_in_bytes", "memory.current"))?;
 
         let stat = read_existing(&hierarchy.dir.join("memory.stat"))?;
-        let [inactive, active, anonymous, cache] = keys.map(|key| value(&stat, key));
-        self.working_set_bytes = self.memory_bytes.saturating_sub(inactive);
-        self.unreclaimable_bytes = self.working_set_bytes.saturating_sub(active);
-        self.anonymous_bytes = anonymous;
-        self.cache_bytes = cache;
+        let inactive_cache = value(&stat, v1_or_v2("total_inactive_file", "inactive_file"));
+        let active_cache = value(&stat, v1_or_v2("total_active_file", "active_file"));
+        self.working_set_bytes = self.memory_bytes.saturating_sub(inactive_cache);
+        self.unreclaimable_bytes = self.working_set_bytes.saturating_sub(active_cache);
+        self.anonymous_bytes = value(&stat, v1_or_v2("total_rss", "anon"));
+        self.cache_bytes = value(&stat, v1_or_v2("total_cache", "file"));
 
         Ok(())
     }
 }
 
 /// Sums I/O over all devices. `None` if the io controller is not delegated to this cgroup.
-fn io(hierarchy: &Hierarchy) -> Result<Option<IoUsage>, CgroupError> {
+fn read_io(hierarchy: &Hierarchy) -> Result<Option<IoUsage>, CgroupError> {
     let path = hierarchy.dir.join("io.stat");
     if !path.exists() {
         return Ok(None);
@@ -236,7 +233,7 @@ fn fields(text: &str, name: &str) -> impl Iterator<Item = u64> {
 }
 
 /// Reads a cgroup file that contains a single number.
-fn number(dir: &Path, file: &str) -> Result<u64, CgroupError> {
+fn read_number(dir: &Path, file: &str) -> Result<u64, CgroupError> {
     Ok(read_existing(&dir.join(file))?.trim().parse().unwrap_or(0))
 }
 
@@ -265,13 +262,13 @@ mod tests {
             mount_point: place.clone(),
             dir: place,
         };
-        assert_eq!(io(&hierarchy).expect("read"), None);
+        assert_eq!(read_io(&hierarchy).expect("read"), None);
 
         // The kernel prints a device without statistics on the same line as the next device.
         let text = "7:1 8:0 rbytes=4096 wbytes=512 rios=1 wios=1 dbytes=0 dios=0\n\
             259:70000 rbytes=1 wbytes=0 rios=1\n";
         fs::write(dir.path().join("io.stat"), text).expect("write");
         let expected = IoUsage { read_bytes: 4097, written_bytes: 512 };
-        assert_eq!(io(&hierarchy).expect("read"), Some(expected));
+        assert_eq!(read_io(&hierarchy).expect("read"), Some(expected));
     }
 }

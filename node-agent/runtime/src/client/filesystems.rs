@@ -61,6 +61,7 @@ impl Runtime {
         writable_dir: &Path,
     ) -> Result<(), CreateError> {
         let original = Bundle { writable_dir: writable_dir.to_owned(), ..bundle.clone() };
+        // Cloning enters the owner's mount namespace, so it gets a thread of its own.
         let mounts = on_own_thread(|| clone_mounts_of(owner, &mount_points(&original)))
             .context("start a thread")??;
 

@@ -3,6 +3,7 @@
 //! The helper itself stays outside the container. Only its children are created in the container's
 //! PID namespace.
 
+use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::ExitCode;
@@ -26,7 +27,7 @@ use crate::channel::Channel;
 use crate::namespaces::become_root;
 use crate::pidfd::ProcessHandle;
 use crate::process::ResolvedCommand;
-use crate::protocol::{Refusal, refused};
+use crate::protocol::{Refusal, SETUP_FAILED, refused};
 use crate::state::exit_of;
 use crate::sys::{close_all_but, default_signal_actions, send_signal, take_stdin};
 use crate::terminal::{connect_stdio, connect_terminal, open_terminal};
@@ -83,11 +84,7 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
     // helper's host memory.
     set_dumpable(false).context("make the exec helper non-dumpable")?;
     let mut bundle = read_bundle(&job.instance_dir).ok_or_else(not_running)?;
-    // Also inherited: the command must not be better protected from the OOM killer than its
-    // container. Lowering the score may not be permitted.
-    let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
-    let _set_or_not_allowed =
-        std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
+    adopt_oom_score(&bundle);
     bundle.load_secret_env().context("read the secret environment variables")?;
 
     let init = ProcessHandle::open(job.init).context("open the container's init process")?;
@@ -118,6 +115,14 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
     Ok(command)
 }
 
+/// Gives this process the container's OOM score. The command inherits it, and must not be better
+/// protected from the OOM killer than its container. Lowering the score may not be permitted.
+fn adopt_oom_score(bundle: &Bundle) {
+    let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
+    let _set_or_not_allowed =
+        std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
+}
+
 fn not_running() -> Refusal {
     Refusal::phase("exec", "the container is not running")
 }
@@ -135,10 +140,10 @@ impl Launcher<'_> {
         match clone3(&options).context("fork")? {
             Forked::Child => {
                 drop(ours);
-                let Err(refusal) =
-                    self.prepare(joiner, &theirs).and_then(|command| Ok(command.execute()?));
+                // An exec returns only if it fails.
+                let Err(refusal) = self.execute_in_container(joiner, &theirs);
                 let _sent = theirs.send(&ChildMessage::Failed { refusal });
-                exit_now(125)
+                exit_now(SETUP_FAILED)
             }
             Forked::Parent(pid, fd) => {
                 drop(theirs);
@@ -149,11 +154,16 @@ impl Launcher<'_> {
         }
     }
 
-    fn prepare(&self, joiner: CgroupJoiner, channel: &Channel) -> Result<ResolvedCommand, Refusal> {
+    /// Runs in the forked child: enters the container and execs the command.
+    fn execute_in_container(
+        &self,
+        joiner: CgroupJoiner,
+        channel: &Channel,
+    ) -> Result<Infallible, Refusal> {
         // Join the cgroup first, so that all work the container can influence counts against its
         // limits.
         joiner.join()?;
-        self.enter().context("enter the container's namespaces")?;
+        self.enter_namespaces().context("enter the container's namespaces")?;
         let needed: Vec<BorrowedFd<'_>> =
             [channel.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)).collect();
         close_all_but(&needed).context("close inherited file descriptors")?;
@@ -161,12 +171,13 @@ impl Launcher<'_> {
 
         let process = process_of(&self.bundle, self.request).ok_or_else(not_running)?;
         let user = self.request.user.as_deref().or(self.bundle.user.as_deref());
-        Ok(ResolvedCommand::resolve(&process, user, self.bundle.seccomp())?)
+        let command = ResolvedCommand::resolve(&process, user, self.bundle.seccomp())?;
+        Ok(command.execute()?)
     }
 
     /// Makes the forked child join the container's remaining namespaces as their root user, in a
     /// new session and with default signal handling. The child dies with the helper.
-    fn enter(&self) -> io::Result<()> {
+    fn enter_namespaces(&self) -> io::Result<()> {
         set_pdeathsig(Signal::SIGKILL)?;
         default_signal_actions();
         SigSet::empty().thread_set_mask()?;

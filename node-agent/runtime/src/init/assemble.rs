@@ -36,7 +36,8 @@ pub(super) fn assemble(
     let root = rootfs.root.as_fd();
     // Mount over the current root, because the container's root user may not have access to any
     // other host directory.
-    attach(root, "/", CWD).context("attach the root filesystem")?;
+    move_mount(root, "", CWD, "/", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
+        .context("attach the root filesystem")?;
 
     let mut mounts = rootfs.submounts.mounts.iter();
     for step in rootfs.submounts.steps.iter() {
@@ -57,8 +58,8 @@ pub(super) fn assemble(
         make_read_only(root, Path::new(path))?;
     }
 
-    let masked = linux.and_then(|linux| linux.masked_paths().as_deref()).unwrap_or_default();
-    let masked = mask_all(root, masked, rootfs.empty.as_fd())?;
+    let to_mask = linux.and_then(|linux| linux.masked_paths().as_deref()).unwrap_or_default();
+    let masked = mask_all(root, to_mask, rootfs.empty.as_fd())?;
     if bundle.spec.root().as_ref().and_then(oci_spec::runtime::Root::readonly) == Some(true) {
         set_read_only(root, MountDepth::One).context("make the root filesystem read-only")?;
     }
@@ -92,19 +93,32 @@ fn apply_mount_step<'a>(
             (&kernel_fs, SymlinkPolicy::Refused)
         }
     };
-    let target =
-        open_or_create(root, path, symlinks, kind_of(mount).path_context("inspect", path)?);
-    let target = target.map_err(|cause| mount_point_error("create mount point", path, cause))?;
+
+    let kind = kind_of(mount).path_context("inspect", path)?;
+    let mount_point = open_mount_point(root, path, symlinks, kind)?;
+    Ok(mount_over(mount.as_fd(), mount_point.as_fd()).path_context("mount", path)?)
+}
+
+/// Opens or creates the mount point `path` under `root`. Refuses one that a symlink redirects to a
+/// reserved path.
+fn open_mount_point(
+    root: BorrowedFd<'_>,
+    path: &Path,
+    symlinks: SymlinkPolicy,
+    kind: MountPointKind,
+) -> Result<OwnedFd, Refusal> {
+    let mount_point = open_or_create(root, path, symlinks, kind)
+        .map_err(|cause| mount_point_error("create mount point", path, cause))?;
 
     // A symlink in a volume has not been validated earlier, so check the resolved path. The host's
     // /proc is still mounted.
-    let resolved_path = std::fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd()))
+    let resolved_path = std::fs::read_link(format!("/proc/self/fd/{}", mount_point.as_raw_fd()))
         .path_context("inspect", path)?;
     if resolved_path != path && is_reserved(&resolved_path) {
         return Err(symlink_in_mount_point(path));
     }
 
-    Ok(attach(mount.as_fd(), "", target.as_fd()).path_context("mount", path)?)
+    Ok(mount_point)
 }
 
 fn mount_point_error(what: &'static str, path: &Path, cause: io::Error) -> Refusal {
@@ -127,15 +141,10 @@ fn kind_of(mount: &OwnedFd) -> io::Result<MountPointKind> {
     Ok(if is_dir { MountPointKind::Directory } else { MountPointKind::File })
 }
 
-/// Attaches a detached mount at `path` relative to `target`, or at `target` itself if `path` is
-/// empty.
-fn attach(mount: BorrowedFd<'_>, path: &str, target: BorrowedFd<'_>) -> io::Result<()> {
-    let target_flag = if path.is_empty() {
-        MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH
-    } else {
-        MoveMountFlags::empty()
-    };
-    Ok(move_mount(mount, "", target, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | target_flag)?)
+/// Attaches a detached mount at the open file or directory `target`.
+fn mount_over(mount: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(move_mount(mount, "", target, "", flags)?)
 }
 
 /// Creates a detached kernel filesystem, such as procfs, bound to this process's namespaces.
@@ -163,11 +172,7 @@ fn try_write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> io::Result<()> {
     let target = open_or_create(root, &file.path, symlinks, MountPointKind::File)?;
 
     // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
-    let is_on_root_or_tmpfs = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC]
-        .contains(&rustix::fs::fstatfs(&target)?.f_type);
-    if !is_on_root_or_tmpfs
-        || !FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode).is_file()
-    {
+    if !is_regular_file_on_root_or_tmpfs(&target)? {
         return if is_executable { Err(io::Error::other("not a regular file")) } else { Ok(()) };
     }
 
@@ -186,6 +191,14 @@ fn try_write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> io::Result<()> {
         }
     };
     writer.set_permissions(Permissions::from_mode(mode))
+}
+
+fn is_regular_file_on_root_or_tmpfs(file: &OwnedFd) -> io::Result<bool> {
+    let fs_type = rustix::fs::fstatfs(file)?.f_type;
+    if ![libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&fs_type) {
+        return Ok(false);
+    }
+    Ok(FileType::from_raw_mode(rustix::fs::fstat(file)?.st_mode).is_file())
 }
 
 /// Creates the container's working directory if the container image lacks it. It is owned by root,
@@ -222,7 +235,7 @@ fn cover_read_only(target: BorrowedFd<'_>) -> io::Result<()> {
     let copy = open_tree(target, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?;
 
     set_read_only(copy.as_fd(), MountDepth::Tree)?;
-    attach(copy.as_fd(), "", target)
+    mount_over(copy.as_fd(), target)
 }
 
 /// Masks files with `/dev/null` and directories with the empty directory `empty`.
@@ -232,8 +245,9 @@ fn mask_all(
     empty: BorrowedFd<'_>,
 ) -> Result<Vec<ExternalMount>, Refusal> {
     let mut masked = Vec::new();
-    // A detached mount cannot be cloned before Linux 6.15, so clone the first attached one.
-    let mut first_empty: Option<PathBuf> = None;
+    // `empty` can be attached only once, and a detached mount cannot be cloned before Linux 6.15.
+    // So all further directories get a clone of the first masked one.
+    let mut first_masked_dir: Option<PathBuf> = None;
     for path in paths.iter().map(Path::new) {
         let Some(target) = open_existing(root, path)? else { continue };
         let backing = match kind_of(&target).path_context("inspect", path)? {
@@ -241,15 +255,13 @@ fn mask_all(
             MountPointKind::Directory => MountBacking::EmptyDir,
         };
 
-        let cover = match (backing, &first_empty) {
-            (MountBacking::EmptyDir, None) => attach(empty, "", target.as_fd()),
-            (MountBacking::EmptyDir, Some(first)) => attach_copy(first, target.as_fd()),
-            _file => attach_copy(Path::new("/dev/null"), target.as_fd()),
-        };
-        cover.path_context("mask", path)?;
-
-        if backing == MountBacking::EmptyDir && first_empty.is_none() {
-            first_empty = Some(path.to_owned());
+        if backing == MountBacking::NullFile {
+            mount_copy_over(Path::new("/dev/null"), target.as_fd()).path_context("mask", path)?;
+        } else if let Some(first) = &first_masked_dir {
+            mount_copy_over(first, target.as_fd()).path_context("mask", path)?;
+        } else {
+            mount_over(empty, target.as_fd()).path_context("mask", path)?;
+            first_masked_dir = Some(path.to_owned());
         }
 
         masked.push(ExternalMount { path: path.to_owned(), backing, staged: None });
@@ -258,10 +270,10 @@ fn mask_all(
     Ok(masked)
 }
 
-fn attach_copy(of: &Path, target: BorrowedFd<'_>) -> io::Result<()> {
+fn mount_copy_over(of: &Path, target: BorrowedFd<'_>) -> io::Result<()> {
     let copy =
         open_tree(CWD, of, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
-    attach(copy.as_fd(), "", target)
+    mount_over(copy.as_fd(), target)
 }
 
 /// Opens a path to mount over. Returns `None` if it does not exist.

@@ -49,6 +49,9 @@ pub(crate) struct SeccompFilter(Code);
 
 type Code = Vec<Instruction>;
 
+/// A `SECCOMP_RET_*` action, and the conditions on a call's arguments under which it applies.
+type Rule<'a> = (u32, &'a [LinuxSeccompArg]);
+
 /// An opcode, the number of instructions to skip if a comparison is true and if it is false, and an
 /// operand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,35 +61,24 @@ impl SeccompFilter {
     /// Compiles a profile. If several rules match a call, the strictest applies.
     pub(crate) fn compile(spec: &LinuxSeccomp) -> Result<Self, SeccompError> {
         let default = verdict(action(spec.default_action(), spec.default_errno_ret())?);
-        let mut rules: BTreeMap<u32, Vec<(u32, &[LinuxSeccompArg])>> = BTreeMap::new();
-        for rule in spec.syscalls().iter().flatten() {
-            let action = action(rule.action(), rule.errno_ret())?;
-            for name in rule.names() {
-                let call: Sysno = name.parse().map_err(|()| SeccompError::Syscall(name.clone()))?;
-                let conditions = rule.args().as_deref().unwrap_or_default();
-                rules.entry(call.id().cast_unsigned()).or_default().push((action, conditions));
-            }
-        }
 
         // The first syscall number of each range, with the code that decides its calls. Each
         // syscall is followed by a range with the default action, unless the next one replaces it.
         let mut ranges = BTreeMap::from([(0, vec![default])]);
-        for (number, rules) in rules {
-            ranges.extend([(number, decide(rules, default)?), (number + 1, vec![default])]);
+        for (number, rules) in rules_by_syscall(spec)? {
+            ranges.insert(number, compile_rules(rules, default)?);
+            ranges.insert(number + 1, vec![default]);
         }
 
         // Merging neighbors that have the same code keeps the filter short.
         let mut ranges: Vec<_> = ranges.into_iter().collect();
-        ranges.dedup_by(|next, before| next.1 == before.1);
+        ranges.dedup_by(|(_, code), (_, previous_code)| code == previous_code);
+
         // Syscall numbers mean something else on other architectures, so those calls are fatal.
+        let skip_next_if_x86_64 = Instruction(BPF_JMP | BPF_JEQ, 1, 0, AUDIT_ARCH_X86_64);
         let kill = verdict(libc::SECCOMP_RET_KILL_PROCESS);
-        let prologue = [
-            load(ARCHITECTURE),
-            Instruction(BPF_JMP | BPF_JEQ, 1, 0, AUDIT_ARCH_X86_64),
-            kill,
-            load(NUMBER),
-        ];
-        Ok(Self([prologue.to_vec(), search(&ranges)].concat()))
+        let prologue = vec![load(ARCHITECTURE), skip_next_if_x86_64, kill, load(NUMBER)];
+        Ok(Self([prologue, binary_search_code(&ranges)].concat()))
     }
 
     /// Serializes the filter, if there is one, as an array of `struct sock_filter`.
@@ -122,15 +114,29 @@ impl SeccompFilter {
     }
 }
 
+/// Groups a profile's rules by syscall number.
+fn rules_by_syscall(spec: &LinuxSeccomp) -> Result<BTreeMap<u32, Vec<Rule<'_>>>, SeccompError> {
+    let mut rules: BTreeMap<u32, Vec<Rule<'_>>> = BTreeMap::new();
+    for rule in spec.syscalls().iter().flatten() {
+        let action = action(rule.action(), rule.errno_ret())?;
+        let conditions = rule.args().as_deref().unwrap_or_default();
+        for name in rule.names() {
+            let call: Sysno = name.parse().map_err(|()| SeccompError::Syscall(name.clone()))?;
+            rules.entry(call.id().cast_unsigned()).or_default().push((action, conditions));
+        }
+    }
+    Ok(rules)
+}
+
 /// Returns the code that runs the code of the loaded number's range.
-fn search(ranges: &[(u32, Code)]) -> Code {
+fn binary_search_code(ranges: &[(u32, Code)]) -> Code {
     if let [(_, code)] = ranges {
         return code.clone();
     }
 
     let (below, above) = ranges.split_at(ranges.len() / 2);
     let first_above = above[0].0;
-    let below = search(below);
+    let below = binary_search_code(below);
     let branch = match u8::try_from(below.len()) {
         Ok(skip) => vec![Instruction(BPF_JMP | BPF_JGE, skip, 0, first_above)],
         // Only an unconditional jump reaches further.
@@ -140,14 +146,11 @@ fn search(ranges: &[(u32, Code)]) -> Code {
         ],
     };
 
-    [branch, below, search(above)].concat()
+    [branch, below, binary_search_code(above)].concat()
 }
 
 /// Returns the code that decides the calls of one syscall.
-fn decide(
-    mut rules: Vec<(u32, &[LinuxSeccompArg])>,
-    default: Instruction,
-) -> Result<Code, SeccompError> {
+fn compile_rules(mut rules: Vec<Rule<'_>>, default: Instruction) -> Result<Code, SeccompError> {
     // The kernel's order of precedence (seccomp(2)).
     rules.sort_by_key(|(action, _)| action.cast_signed());
     let mut code = Vec::new();
@@ -165,24 +168,24 @@ fn decide(
 /// Returns code that skips `then` unless an argument meets a condition. Only the lower 32 bits are
 /// compared, as the kernel does for all arguments in the default profile (`int` values and `clone`
 /// flags). A 64-bit comparison could be bypassed by setting upper bits that the kernel ignores.
-fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
+fn only_if(then: Code, condition: &LinuxSeccompArg) -> Result<Code, SeccompError> {
     use LinuxSeccompOperator::{
         ScmpCmpEq, ScmpCmpGe, ScmpCmpGt, ScmpCmpLe, ScmpCmpLt, ScmpCmpMaskedEq, ScmpCmpNe,
     };
 
     let to_u32 = |value: u64| u32::try_from(value).map_err(|_| SeccompError::Condition);
     // A syscall has six arguments, of eight bytes each in `struct seccomp_data`.
-    let index = u32::try_from(arg.index())
+    let index = u32::try_from(condition.index())
         .ok()
         .filter(|index| *index < 6)
         .ok_or(SeccompError::Condition)?;
     let then_length = u8::try_from(then.len()).map_err(|_| SeccompError::Condition)?;
-    let value = to_u32(arg.value())?;
+    let value = to_u32(condition.value())?;
+
     // BPF has no jumps for "not equal" or "less", so those invert the opposite comparison.
     let skip_unless = |comparison, value| Instruction(BPF_JMP | comparison, 0, then_length, value);
-
     let skip_if = |comparison| Instruction(BPF_JMP | comparison, then_length, 0, value);
-    let test = match arg.op() {
+    let test = match condition.op() {
         ScmpCmpEq => vec![skip_unless(BPF_JEQ, value)],
         ScmpCmpGe => vec![skip_unless(BPF_JGE, value)],
         ScmpCmpGt => vec![skip_unless(BPF_JGT, value)],
@@ -192,7 +195,7 @@ fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
         ScmpCmpMaskedEq => {
             vec![
                 Instruction(BPF_ALU | BPF_AND, 0, 0, value),
-                skip_unless(BPF_JEQ, to_u32(arg.value_two().unwrap_or_default())?),
+                skip_unless(BPF_JEQ, to_u32(condition.value_two().unwrap_or_default())?),
             ]
         }
     };
@@ -263,15 +266,15 @@ mod tests {
     /// Evaluates the rules directly.
     fn expected(spec: &LinuxSeccomp, number: u32, argument: u64) -> u32 {
         let name = Sysno::new(number as usize).map_or("", |call| call.name());
-        let holds = |arg: &LinuxSeccompArg| match arg.op() {
-            LinuxSeccompOperator::ScmpCmpEq => argument == arg.value(),
-            LinuxSeccompOperator::ScmpCmpNe => argument != arg.value(),
-            LinuxSeccompOperator::ScmpCmpGe => argument >= arg.value(),
-            LinuxSeccompOperator::ScmpCmpGt => argument > arg.value(),
-            LinuxSeccompOperator::ScmpCmpLe => argument <= arg.value(),
-            LinuxSeccompOperator::ScmpCmpLt => argument < arg.value(),
+        let holds = |condition: &LinuxSeccompArg| match condition.op() {
+            LinuxSeccompOperator::ScmpCmpEq => argument == condition.value(),
+            LinuxSeccompOperator::ScmpCmpNe => argument != condition.value(),
+            LinuxSeccompOperator::ScmpCmpGe => argument >= condition.value(),
+            LinuxSeccompOperator::ScmpCmpGt => argument > condition.value(),
+            LinuxSeccompOperator::ScmpCmpLe => argument <= condition.value(),
+            LinuxSeccompOperator::ScmpCmpLt => argument < condition.value(),
             LinuxSeccompOperator::ScmpCmpMaskedEq => {
-                Some(argument & arg.value()) == arg.value_two()
+                Some(argument & condition.value()) == condition.value_two()
             }
         };
 

@@ -16,9 +16,9 @@
 //! follow. The flags of its fallback, `clone`, are checked.
 //!
 //! Features whose state a migration would silently lose also fail with `ENOSYS`: Landlock, `mseal`,
-//! protection keys, and (with `EINVAL`) the [`unknown_options`] of some calls. An application that
-//! requests such a sandbox must learn that it has none. So does `rseq`, unless the workload asks
-//! [`with_rseq`] for it.
+//! protection keys, and (with `EINVAL`) some options of other calls
+//! ([`reject_unmigratable_options`]). An application that requests such a sandbox must learn that
+//! it has none. `rseq` also fails with `ENOSYS`, unless the workload asks for it ([`with_rseq`]).
 //!
 //! `ptrace` and `process_vm_*` are allowed, because inside a user namespace they reach only the
 //! container's own processes.
@@ -149,10 +149,10 @@ pub fn default_seccomp() -> LinuxSeccomp {
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
-        // `unknown_options` restricts these three, because the strictest matching rule applies.
+        // The next rules restrict these three, because the strictest matching rule applies.
         allow(vec!["arch_prctl".into(), "fcntl".into(), "prctl".into()], Vec::new()),
     ];
-    syscalls.extend(unknown_options());
+    syscalls.extend(reject_unmigratable_options());
     syscalls.extend(only_values("socket", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("socketpair", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("personality", &PERSONALITIES));
@@ -197,20 +197,22 @@ pub(crate) fn without_pidfds(mut profile: LinuxSeccomp) -> LinuxSeccomp {
 
 /// Builds rules that reject the options whose state a migration would lose. They fail as on a
 /// kernel that lacks the option. With another error, systemd would refuse to start a service.
-fn unknown_options() -> Vec<LinuxSyscall> {
+fn reject_unmigratable_options() -> Vec<LinuxSyscall> {
     use LinuxSeccompOperator::{ScmpCmpEq, ScmpCmpGt, ScmpCmpNe};
 
     // Turning transparent huge pages off or on is allowed, but not with further flags.
     let huge_page_mode = vec![
-        arg(0, ScmpCmpEq, libc::PR_SET_THP_DISABLE.unsigned_abs(), None),
-        arg(2, ScmpCmpNe, 0, None),
+        compare_arg(0, ScmpCmpEq, libc::PR_SET_THP_DISABLE.unsigned_abs()),
+        compare_arg(2, ScmpCmpNe, 0),
     ];
+    // The arguments of setsockopt(2) start with the socket, the level and the option.
     let new_socket_option = vec![
-        arg(1, ScmpCmpEq, libc::SOL_SOCKET.unsigned_abs(), None),
-        arg(2, ScmpCmpGt, LAST_SOCKET_OPTION, None),
+        compare_arg(1, ScmpCmpEq, libc::SOL_SOCKET.unsigned_abs()),
+        compare_arg(2, ScmpCmpGt, LAST_SOCKET_OPTION),
     ];
 
     let mut rules = vec![
+        // The option is argument 0 of prctl(2), and the command is argument 1 of fcntl(2).
         fail(libc::EINVAL, vec!["prctl".into()], none_of(0, &PRCTL_OPTIONS)),
         fail(libc::EINVAL, vec!["prctl".into()], huge_page_mode),
         fail(libc::EINVAL, vec!["fcntl".into()], none_of(1, &FCNTL_COMMANDS)),
@@ -221,7 +223,7 @@ fn unknown_options() -> Vec<LinuxSyscall> {
         rules.push(fail(
             libc::EINVAL,
             vec!["arch_prctl".into()],
-            vec![arg(0, ScmpCmpEq, option, None)],
+            vec![compare_arg(0, ScmpCmpEq, option)],
         ));
     }
 
@@ -231,7 +233,7 @@ fn unknown_options() -> Vec<LinuxSyscall> {
 /// Builds rules that allow `call` only if its first argument is one of `values`.
 fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
     let equals = |value: &u32| {
-        allow(vec![call.into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, *value, None)])
+        allow(vec![call.into()], vec![compare_arg(0, LinuxSeccompOperator::ScmpCmpEq, *value)])
     };
     let other = forbid(vec![call.into()], none_of(0, values));
     values.iter().map(equals).chain([other]).collect()
@@ -239,7 +241,7 @@ fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
 
 /// Builds the seccomp condition that a syscall's argument is none of `values`.
 fn none_of(index: usize, values: &[u32]) -> Vec<LinuxSeccompArg> {
-    values.iter().map(|value| arg(index, LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
+    values.iter().map(|value| compare_arg(index, LinuxSeccompOperator::ScmpCmpNe, *value)).collect()
 }
 
 /// Builds rules that allow `call` only if its first argument contains none of `flags`.
@@ -272,7 +274,12 @@ fn fail(errno: i32, names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> Lin
     rule
 }
 
-/// Builds a condition on the syscall argument at `index`.
+/// Builds the condition that the syscall argument at `index` compares to `value` as `op` says.
+fn compare_arg(index: usize, op: LinuxSeccompOperator, value: u32) -> LinuxSeccompArg {
+    arg(index, op, value, None)
+}
+
+/// Builds a condition on the syscall argument at `index`. Only a masked one has `value_two`.
 fn arg(
     index: usize,
     op: LinuxSeccompOperator,

@@ -124,16 +124,28 @@ fn set_up_init(
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
     fds.extend(rootfs.submounts.mounts.iter().map(AsFd::as_fd));
     let sent = channel.send_with(&InitCommand::Assemble { steps: rootfs.submounts.steps }, &fds);
+    let (masked, terminal) = await_ready(channel, sent)?;
+    externals.extend(masked);
+    Ok((externals, terminal))
+}
+
+/// Waits until init has assembled its root, and returns the masked paths and the PTY master, if
+/// any. `sent` is the result of sending init its mounts.
+fn await_ready(
+    channel: &Channel,
+    sent: io::Result<()>,
+) -> Result<(Vec<ExternalMount>, Option<OwnedFd>), Refusal> {
+    let received = channel.receive_with::<InitReport>();
     // If init has exited, prefer the error that it reported over the broken pipe.
-    match (channel.receive_with::<InitReport>(), sent) {
-        (Ok((Some(InitReport::Ready { masked }), mut master)), Ok(())) => {
-            externals.extend(masked);
-            Ok((externals, master.pop()))
-        }
-        (Ok((Some(InitReport::Failed { refusal }), _)), _) => Err(refusal),
-        (_, Err(cause)) => Err(OsError::new("send the mounts to init", cause).into()),
-        (Ok(_), Ok(())) => Err(init_gone()),
-        (Err(cause), Ok(())) => Err(OsError::new("read init's status", cause).into()),
+    if let Ok((Some(InitReport::Failed { refusal }), _)) = received {
+        return Err(refusal);
+    }
+    sent.map_err(|cause| OsError::new("send the mounts to init", cause))?;
+
+    match received {
+        Ok((Some(InitReport::Ready { masked }), mut fds)) => Ok((masked, fds.pop())),
+        Ok(_) => Err(init_gone()),
+        Err(cause) => Err(OsError::new("read init's status", cause).into()),
     }
 }
 

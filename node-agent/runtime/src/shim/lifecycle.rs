@@ -8,7 +8,7 @@ use dray_host::clock::unix_ms;
 use dray_migration::SharedNamespaces;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
-use super::{Shim, log_error, log_failure};
+use super::{Shim, UNKNOWN_EXIT_CODE, log_error, log_failure};
 use crate::cgroup::CgroupError;
 use crate::protocol::ShimEvent;
 use crate::state::{ContainerExit, ContainerPhase, exit_of, sync_state};
@@ -44,10 +44,10 @@ impl Shim {
             );
         }
 
-        // If a failed pager is why the container was killed, the exit says so. The code 255 stands
-        // for an exit status that couldn't be read.
-        let reason = self.paging.take_error();
-        self.finish(status.as_ref().map_or((255, None), exit_of), reason);
+        let code_and_signal = status.as_ref().map_or((UNKNOWN_EXIT_CODE, None), exit_of);
+        // If a failed pager is why the container was killed, the exit says so.
+        let pager_error = self.paging.take_error();
+        self.record_exit(code_and_signal, pager_error);
     }
 
     /// Reaps the container's init process after it has been sent `SIGKILL`.
@@ -61,7 +61,11 @@ impl Shim {
     }
 
     /// Records the container's exit. `error` is the reason it failed to start or had to be killed.
-    pub(super) fn finish(&mut self, (code, signal): (i32, Option<i32>), error: Option<String>) {
+    pub(super) fn record_exit(
+        &mut self,
+        (code, signal): (i32, Option<i32>),
+        error: Option<String>,
+    ) {
         if let Some(mut output) = self.output.take() {
             log_failure("failed to write the container's log", output.drain());
             output.listeners.broadcast_exit(code);
@@ -116,7 +120,7 @@ impl Shim {
     /// Fences the container, whose lease has expired: freezes it and takes its network interface
     /// down. Returns the result of the freeze, which the caller retries.
     fn fence(&mut self) -> Result<(), CgroupError> {
-        let frozen = match self.state.phase {
+        let freeze_result = match self.state.phase {
             ContainerPhase::Empty | ContainerPhase::Prepared | ContainerPhase::Exited => {
                 return Ok(());
             }
@@ -128,13 +132,13 @@ impl Shim {
         // Mark as fenced even after a timeout: the freeze completes once the disk responds, and the
         // next lease must undo it.
         if !self.state.fenced {
-            self.set_link(false);
+            self.set_link_up(false);
             self.state.fenced = true;
             self.persist_state();
             self.broadcast(&ShimEvent::Fenced);
         }
 
-        frozen
+        freeze_result
     }
 
     /// Undoes the fencing that follows a lease expiry: brings the container's network interface
@@ -144,7 +148,7 @@ impl Shim {
             return Ok(());
         }
 
-        self.set_link(true);
+        self.set_link_up(true);
         if !self.state.paused && self.state.phase != ContainerPhase::Restoring {
             self.bundle.cgroup.thaw()?;
         }
@@ -158,7 +162,7 @@ impl Shim {
 
     /// Sets the container's host-side interface up or down. While a container is frozen, the kernel
     /// would still ACK incoming data, leaving peers waiting forever for a response.
-    fn set_link(&self, up: bool) {
+    fn set_link_up(&self, up: bool) {
         if let Some(link) = &self.bundle.link {
             log_failure(
                 "failed to set the container's network interface up or down",
@@ -169,7 +173,7 @@ impl Shim {
 
     /// Records that the agent is about to freeze the container for a dump, so that the shim doesn't
     /// thaw it.
-    pub(super) fn hold(&mut self) {
+    pub(super) fn record_pause(&mut self) {
         self.state.paused = true;
         self.persist_state();
     }
@@ -178,7 +182,7 @@ impl Shim {
     pub(super) fn pause(&mut self) -> Result<(), CgroupError> {
         // Persist the pause first, so a frozen container is never thawed because the reason is
         // missing.
-        self.hold();
+        self.record_pause();
         self.bundle.cgroup.freeze()
     }
 

@@ -118,20 +118,27 @@ impl LogWriter {
         self.dir.join(name)
     }
 
+    /// Logs a complete line, or the end of one. `text` lacks the newline.
+    pub(super) fn push_line(&mut self, stream: &'static str, text: &[u8]) -> io::Result<()> {
+        self.push(stream, text, false)
+    }
+
+    /// Logs text that no newline has followed.
+    pub(super) fn push_partial(&mut self, stream: &'static str, text: &[u8]) -> io::Result<()> {
+        self.push(stream, text, true)
+    }
+
     /// Buffers one log record until [`LogWriter::flush`]. If it wouldn't fit into the current file,
     /// writes the earlier records and starts a new file.
-    pub(super) fn push(
-        &mut self,
-        stream: &'static str,
-        text: &[u8],
-        is_partial: bool,
-    ) -> io::Result<()> {
-        for journal in self.journal.iter_mut() {
+    fn push(&mut self, stream: &'static str, text: &[u8], is_partial: bool) -> io::Result<()> {
+        if let Some(journal) = &mut self.journal {
             journal.push(stream, text, is_partial);
         }
 
-        let base64 = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
-        let utf8 = str::from_utf8(text).unwrap_or_default();
+        let (utf8, base64) = match str::from_utf8(text) {
+            Ok(utf8) => (utf8, None),
+            Err(_) => ("", Some(BASE64_STANDARD.encode(text))),
+        };
         let record_start = self.pending.len();
         let time = format_rfc3339_micros(SystemTime::now()).to_string();
         serde_json::to_writer(
@@ -145,10 +152,11 @@ impl LogWriter {
         let size_limit =
             self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });
         self.within_line = is_partial;
+
+        let size_without_record = self.written + record_start as u64;
+        let size_with_record = self.written + self.pending.len() as u64;
         // An empty file is never rotated, however large the record is.
-        if self.written + self.pending.len() as u64 > size_limit
-            && self.written + record_start as u64 > 0
-        {
+        if size_with_record > size_limit && size_without_record > 0 {
             let record = self.pending.split_off(record_start);
             self.write_pending()?;
             self.rotate()?;

@@ -27,6 +27,9 @@ const CONSECUTIVE_READS_MAX: usize = 8;
 /// the ready list.
 const EPOLL_FLAGS: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::ET);
 
+/// The index of stdout in [`ContainerIo::streams`].
+const STDOUT: usize = 0;
+
 /// The container's ends of its stdio pipes.
 #[derive(Debug)]
 pub(super) struct ContainerEnds {
@@ -104,13 +107,13 @@ impl ContainerIo {
     pub(super) fn read_terminal(&mut self) -> io::Result<()> {
         let Some(master) = &self.terminal else { return Ok(()) };
         rustix::io::ioctl_fionbio(master, true)?;
-        if self.streams[0].open {
-            epoll::delete(&self.epoll_fd, &self.streams[0].pipe)?;
+        if self.streams[STDOUT].open {
+            epoll::delete(&self.epoll_fd, &self.streams[STDOUT].pipe)?;
         }
 
-        self.streams[0].pipe = master.try_clone()?.into();
-        self.streams[0].open = true;
-        Ok(epoll::add(&self.epoll_fd, &self.streams[0].pipe, key(0), EPOLL_FLAGS)?)
+        self.streams[STDOUT].pipe = master.try_clone()?.into();
+        self.streams[STDOUT].open = true;
+        Ok(epoll::add(&self.epoll_fd, &self.streams[STDOUT].pipe, key(STDOUT), EPOLL_FLAGS)?)
     }
 
     /// The descriptor for writing to the container's stdin: its PTY master or its pipe.
@@ -209,9 +212,8 @@ impl ContainerIo {
         last.transpose().map(drop)
     }
 
-    /// Reads once from the container's stdout (`index` 0) or stderr, and passes the bytes to the
-    /// log and to attached clients. Returns their number, which is zero if the stream is empty or
-    /// closed.
+    /// Reads once from the container's stdout or stderr, and passes the bytes to the log and to
+    /// attached clients. Returns their number, which is zero if the stream is empty or closed.
     fn read_once(&mut self, index: usize) -> io::Result<usize> {
         let stream = &mut self.streams[index];
         // A PTY master returns EIO instead of EOF once all slaves are closed.
@@ -227,7 +229,7 @@ impl ContainerIo {
             }
             Ok(length) => {
                 let bytes = &self.buffer[..length];
-                self.listeners.broadcast(if index == 0 {
+                self.listeners.broadcast(if index == STDOUT {
                     AttachPacket::Stdout(bytes)
                 } else {
                     AttachPacket::Stderr(bytes)
@@ -247,7 +249,7 @@ impl ContainerIo {
             return Ok(());
         }
         let line = std::mem::take(&mut stream.partial);
-        self.log.push(stream.name, &line, true)
+        self.log.push_partial(stream.name, &line)
     }
 }
 
@@ -265,11 +267,11 @@ impl Stream {
             while self.partial.len() > LINE_BYTES_MAX {
                 let rest = self.partial.split_off(split_point(&self.partial));
                 let chunk = std::mem::replace(&mut self.partial, rest);
-                log.push(self.name, &chunk, true)?;
+                log.push_partial(self.name, &chunk)?;
             }
 
             if ends_line {
-                log.push(self.name, &self.partial, false)?;
+                log.push_line(self.name, &self.partial)?;
                 self.partial.clear();
             }
         }

@@ -24,7 +24,7 @@ use dray_migration::criu::{HookRefusal, HookResult, refusal};
 use dray_migration::pager::{Pager, PagerReport};
 use dray_migration::pages::UnsealError;
 
-use super::{Shim, log_failure};
+use super::{RestoreVerdict, Shim, log_failure};
 use crate::protocol::ShimEvent;
 use crate::state::ContainerPhase;
 
@@ -95,8 +95,8 @@ impl Paging {
 impl Shim {
     /// Starts the pager (userfaultfd handler), if the restore came with received memory pages, and
     /// waits until it handles the page faults of all restored processes, before any of them runs.
-    /// If `is_compared` is set, waits until all pages are loaded so that they can be verified.
-    pub(super) fn start_pager(&mut self, is_compared: bool) -> HookResult {
+    /// With `wait_for_all_pages`, it also waits until all pages are loaded.
+    pub(super) fn start_pager(&mut self, wait_for_all_pages: bool) -> HookResult {
         let Some(memory) = self.paging.memory.take() else { return Ok(()) };
         let pids = self.bundle.cgroup.pids().map_err(|error| refusal(&error))?;
         let pager = Pager::start(memory, pids).map_err(|error| refusal(&error))?;
@@ -106,7 +106,7 @@ impl Shim {
         }
 
         self.state.loading_pages = true;
-        while self.paging.pager.is_some() && (is_compared || !self.paging.ready) {
+        while self.paging.pager.is_some() && (wait_for_all_pages || !self.paging.ready) {
             self.poll_once().map_err(|error| refusal(&error))?;
         }
 
@@ -144,7 +144,7 @@ impl Shim {
     /// handler) has failed.
     fn on_pager_failure(&mut self) {
         if self.state.phase == ContainerPhase::Restoring {
-            self.restore_verdict = Some(false);
+            self.restore_verdict = RestoreVerdict::Abort;
         } else if self.state.phase == ContainerPhase::Running {
             log_failure(
                 "failed to kill the container after its pager failed",

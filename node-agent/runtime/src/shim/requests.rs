@@ -9,7 +9,7 @@ use dray_linux::clock::boot_ms;
 use super::create::{create, prepare_cgroup};
 use super::log::LogWriter;
 use super::output::{ContainerEnds, ContainerIo, pipe_inode};
-use super::{Shim, log_error, log_failure};
+use super::{RestoreVerdict, Shim, log_error, log_failure};
 use crate::channel::Channel;
 use crate::init::InitProgram;
 use crate::protocol::{Refusal, ShimEvent, ShimReply, ShimRequest, refused};
@@ -25,32 +25,27 @@ impl Shim {
             Err(cause) => return log_error("failed to read a request", &cause),
         };
 
-        // These three requests take over the connection. If the container's state doesn't allow
-        // that, `perform` refuses them.
-        if request == ShimRequest::Subscribe {
-            let state = ShimEvent::State { state: Box::new(self.state.clone()) };
-            if peer.send(&state).is_ok() {
-                self.subscribers.push(peer);
+        match request {
+            // These three take over the connection. If the container's state doesn't allow that,
+            // they fall through to `perform`, which refuses them.
+            ShimRequest::Subscribe => self.subscribe(peer),
+            ShimRequest::SupplyPages if self.paging.accepts_pages() => self.supply_pages(peer),
+            ShimRequest::Attach if self.state.phase == ContainerPhase::Running => self.attach(peer),
+            ShimRequest::Destroy => match self.perform(ShimRequest::Destroy, fds) {
+                // The reply is sent when the shim exits.
+                Ok(()) => self.shutdown_waiters.push(peer),
+                Err(refusal) => self.send_reply(&peer, Err(refusal)),
+            },
+            request => {
+                let result = self.perform(request, fds);
+                self.send_reply(&peer, result);
             }
-            return;
         }
+    }
 
-        if request == ShimRequest::SupplyPages && self.paging.accepts_pages() {
-            let reply = ShimReply::Done { state: Box::new(self.state.clone()) };
-            if peer.send(&reply).is_ok() {
-                self.paging.supply(peer.into_fd());
-            }
-            return;
-        }
-
-        if request == ShimRequest::Attach && self.state.phase == ContainerPhase::Running {
-            return self.attach(peer);
-        }
-
-        let destroys = request == ShimRequest::Destroy;
-        let reply = match self.perform(request, fds) {
-            // The reply to `Destroy` is sent when the shim exits.
-            Ok(()) if destroys => return self.shutdown_waiters.push(peer),
+    /// Answers a request with the container's state, or with the refusal.
+    fn send_reply(&self, peer: &Channel, result: Result<(), Refusal>) {
+        let reply = match result {
             Ok(()) => ShimReply::Done { state: Box::new(self.state.clone()) },
             Err(refusal) => ShimReply::Refused { refusal },
         };
@@ -67,6 +62,20 @@ impl Shim {
         }
     }
 
+    fn subscribe(&mut self, peer: Channel) {
+        let state = ShimEvent::State { state: Box::new(self.state.clone()) };
+        if peer.send(&state).is_ok() {
+            self.subscribers.push(peer);
+        }
+    }
+
+    fn supply_pages(&mut self, peer: Channel) {
+        let reply = ShimReply::Done { state: Box::new(self.state.clone()) };
+        if peer.send(&reply).is_ok() {
+            self.paging.supply(peer.into_fd());
+        }
+    }
+
     fn attach(&mut self, peer: Channel) {
         let Some(output) = &mut self.output else { return };
         let reply = ShimReply::Done { state: Box::new(self.state.clone()) };
@@ -80,7 +89,7 @@ impl Shim {
         match request {
             ShimRequest::Status | ShimRequest::Subscribe => Ok(()),
             ShimRequest::Create => self.create(),
-            ShimRequest::Prepare(params) => self.prepare(&params),
+            ShimRequest::Prepare(params) => self.prepare_restore(&params),
             ShimRequest::Stage { permit } => self.stage_filesystems(&fds, permit),
             ShimRequest::StartCriu => self.ensure_criu().map(drop),
             ShimRequest::TakeLocks => self.take_locks(),
@@ -91,7 +100,7 @@ impl Shim {
             ShimRequest::Signal { signal } => self.signal(signal),
             ShimRequest::KillAll => self.kill_all(),
             ShimRequest::Hold => {
-                self.hold();
+                self.record_pause();
                 Ok(())
             }
             ShimRequest::Pause => self.pause().map_err(refused),
@@ -128,7 +137,7 @@ impl Shim {
         self.require_phase("create", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
         self.try_create().inspect_err(|refusal| {
-            self.finish((refusal.exit_code(), None), Some(refusal.to_string()))
+            self.record_exit((refusal.exit_code(), None), Some(refusal.to_string()))
         })
     }
 
@@ -210,7 +219,7 @@ impl Shim {
             self.bundle.cgroup.kill_all(),
         );
         self.reap_init();
-        self.finish((refusal.exit_code(), None), Some(refusal.to_string()));
+        self.record_exit((refusal.exit_code(), None), Some(refusal.to_string()));
     }
 
     fn signal(&mut self, signal: i32) -> Result<(), Refusal> {
@@ -224,7 +233,11 @@ impl Shim {
         self.gate = None;
         // Reject the current or next CRIU hook, so that CRIU kills the processes that it has
         // restored.
-        self.restore_verdict = (self.state.phase == ContainerPhase::Restoring).then_some(false);
+        self.restore_verdict = if self.state.phase == ContainerPhase::Restoring {
+            RestoreVerdict::Abort
+        } else {
+            RestoreVerdict::Pending
+        };
         if let Some(init) = &self.init {
             match send_signal(init.as_fd(), libc::SIGKILL) {
                 Err(cause) if cause.raw_os_error() != Some(libc::ESRCH) => {

@@ -7,15 +7,14 @@
 //! No container code runs until the agent has approved the [`RestoreHook::PostRestore`] hook.
 
 mod blank;
+mod staging;
 
+use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
-use std::{fs, io};
 
 use dray_host::clock::unix_ms;
-use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{has_exited, pidfd};
 use dray_migration::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};
 use dray_migration::locks::{HeldLock, reacquire_frozen};
@@ -24,21 +23,20 @@ use dray_migration::pages::{MemfdOrigin, ReceivedMemfd};
 use dray_migration::restore::{PreparedRestore, prepare, set_parent_death_signal};
 use dray_migration::verify::has_contents;
 use dray_migration::{Criu, Freezer, MountSource, RestoreSpec, chain};
-use rustix::fs::CWD;
-use rustix::mount::{
-    MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_bind, mount_change, move_mount,
-    open_tree,
+use staging::{
+    attach, attach_to_staging_dirs, check_searchable, create_shared_root, create_staging_dirs,
+    stage_mounts,
 };
 
 use super::create::prepare_cgroup;
-use super::output::{ContainerEnds, ContainerIo};
-use super::{Shim, log_error, log_failure};
-use crate::bundle::ContainerRole;
+use super::output::ContainerEnds;
+use super::{RestoreVerdict, Shim, UNKNOWN_EXIT_CODE, log_error, log_failure};
+use crate::bundle::{Bundle, ContainerRole};
 use crate::handover::Handover;
 use crate::namespaces::{idmap_namespace, unshare_mounts};
 use crate::pidfd::ProcessHandle;
 use crate::protocol::{Refusal, RestoreParams, ShimEvent, refused};
-use crate::rootfs::{self, MountAction, MountSteps};
+use crate::rootfs;
 use crate::state::{ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook};
 use crate::sys::trim_heap;
 
@@ -63,14 +61,10 @@ pub(super) struct SharedFiles {
     locks: Vec<HeldLock>,
 }
 
-/// The operation that fails if a mount can't be attached at the path from which CRIU bind-mounts
-/// it.
-const STAGE: &str = "stage a mount for CRIU at";
-
 impl Shim {
     /// Prepares a restore: creates the cgroup and stdio, and *stages* the mounts, which means
     /// attaching them at paths from which CRIU bind-mounts them into the container.
-    pub(super) fn prepare(&mut self, params: &RestoreParams) -> Result<(), Refusal> {
+    pub(super) fn prepare_restore(&mut self, params: &RestoreParams) -> Result<(), Refusal> {
         self.require_phase("prepare a restore", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
         check_searchable(&self.run_dir)?;
@@ -78,40 +72,33 @@ impl Shim {
         prepare_cgroup(&self.bundle).map_err(refused)?;
 
         let userns = self.bundle.idmap.map(idmap_namespace).transpose().map_err(refused)?;
-        let (steps, empty) = rootfs::prepare_early(&self.bundle, userns.as_ref().map(AsFd::as_fd))
-            .map_err(refused)?;
-        let masked =
-            self.bundle.spec.linux().as_ref().and_then(|linux| linux.masked_paths().clone());
-        let mut externals = stage(&self.run_dir, steps, empty, &masked.unwrap_or_default())?;
-        let stdio_ends = self.open_output().map_err(refused)?;
+        let mut externals = self.stage_early_mounts(userns.as_ref())?;
+        let ends = self.open_output().map_err(refused)?;
 
         // The root, the volumes and the tmpfs mounts hold migrated data, and are attached later.
         // For now they only get their mount points.
         let root = create_shared_root(&self.run_dir)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
-        externals.extend(stage_later(&root, MountBacking::Bind, volumes)?);
+        externals.extend(create_staging_dirs(&root, MountBacking::Bind, volumes)?);
+        let tmpfs = tmpfs_destinations(&self.bundle);
+        externals.extend(create_staging_dirs(&root, MountBacking::Tmpfs, tmpfs)?);
 
-        // The first file system is the root.
-        let tmpfs = self
-            .bundle
-            .filesystems()
-            .into_iter()
-            .skip(1)
-            .map(|filesystem| filesystem.destination)
-            .collect();
-        externals.extend(stage_later(&root, MountBacking::Tmpfs, tmpfs)?);
-        self.prepared = Some(PendingRestore {
-            params: params.clone(),
-            criu: None,
-            root,
-            userns,
-            ends: stdio_ends,
-        });
+        self.prepared =
+            Some(PendingRestore { params: params.clone(), criu: None, root, userns, ends });
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
         self.persist_state();
 
         Ok(())
+    }
+
+    /// Creates and stages the mounts whose contents don't migrate, such as `/dev` and host paths.
+    fn stage_early_mounts(&self, userns: Option<&OwnedFd>) -> Result<Vec<ExternalMount>, Refusal> {
+        let (steps, empty_dir) =
+            rootfs::prepare_early(&self.bundle, userns.map(AsFd::as_fd)).map_err(refused)?;
+        let linux = self.bundle.spec.linux().as_ref();
+        let masked = linux.and_then(|linux| linux.masked_paths().as_deref()).unwrap_or_default();
+        Ok(stage_mounts(&self.run_dir, steps, empty_dir, masked)?)
     }
 
     pub(super) fn ensure_criu(&mut self) -> Result<&mut PreparedRestore, Refusal> {
@@ -147,7 +134,7 @@ impl Shim {
         }
 
         attach(root, &restore.root)?;
-        Ok(attach_later(&restore.root, MountBacking::Tmpfs, tmpfs)?)
+        Ok(attach_to_staging_dirs(&restore.root, MountBacking::Tmpfs, tmpfs)?)
     }
 
     pub(super) fn take_locks(&mut self) -> Result<(), Refusal> {
@@ -214,17 +201,14 @@ impl Shim {
         if shares_files {
             criu.set_shares_files();
         }
-        let memfd_files = fds.split_off(fds.len().saturating_sub(memfds.len()));
-        criu.set_memfds(
-            memfds
-                .into_iter()
-                .zip(memfd_files)
-                .map(|(origin, file)| ReceivedMemfd { origin, file })
-                .collect(),
-        );
 
+        let page_store_fd_count = fds.len().saturating_sub(memfds.len());
+        let memfd_files = fds.split_off(page_store_fd_count);
+        let memfds = memfds.into_iter().zip(memfd_files);
+        criu.set_memfds(memfds.map(|(origin, file)| ReceivedMemfd { origin, file }).collect());
         self.paging.set_store(fds).map_err(refused)?;
-        self.restore_verdict = None;
+
+        self.restore_verdict = RestoreVerdict::Pending;
         self.state.phase = ContainerPhase::Restoring;
         self.persist_state();
         Ok(())
@@ -254,7 +238,11 @@ impl Shim {
         }
 
         // A pager failure overrides the agent's approval.
-        self.restore_verdict = Some(proceed && !self.paging.has_failed());
+        self.restore_verdict = if proceed && !self.paging.has_failed() {
+            RestoreVerdict::Proceed
+        } else {
+            RestoreVerdict::Abort
+        };
         Ok(())
     }
 
@@ -268,20 +256,20 @@ impl Shim {
         let (Some(criu), None) = (criu, &self.init) else { return self.hold_pre_restored() };
 
         self.restoring = pidfd(criu.pid().cast_signed()).ok();
-        let mounted = rootfs::prepare_volumes(&self.bundle, userns.as_ref().map(AsFd::as_fd))
-            .map_err(|error| chain(&error))
-            .and_then(|volumes| {
-                attach_later(&root, MountBacking::Bind, &volumes.mounts)
-                    .map_err(|error| chain(&error))
-            });
-
-        let mut pre_resume_at = Instant::now();
-        let restored = mounted.and_then(|()| {
-            criu.run(&mut |notification| {
-                self.on_hook(notification, &params.images_dir, &mut pre_resume_at)
-            })
-            .map_err(|error| chain(&error))
-        });
+        let restored = match self.stage_volumes(&root, userns.as_ref()) {
+            Ok(()) => {
+                let mut pre_resume_at = Instant::now();
+                let mut on_hook = |notification: CriuNotification| {
+                    self.on_hook(notification, &params.images_dir, &mut pre_resume_at)
+                };
+                criu.run(&mut on_hook).map_err(|error| chain(&error))
+            }
+            Err(message) => {
+                // This ends the waiting CRIU, before the cleanup below.
+                drop(criu);
+                Err(message)
+            }
+        };
 
         self.restoring = None;
         self.unlock_shared_files();
@@ -296,7 +284,15 @@ impl Shim {
         }
     }
 
-    /// Handles a CRIU notification. At two of them, the restore waits for the agent's reply.
+    /// Mounts the container's volumes where CRIU expects them, beside the staged `root`.
+    fn stage_volumes(&self, root: &Path, userns: Option<&OwnedFd>) -> Result<(), String> {
+        let volumes = rootfs::prepare_volumes(&self.bundle, userns.map(AsFd::as_fd))
+            .map_err(|error| chain(&error))?;
+        attach_to_staging_dirs(root, MountBacking::Bind, &volumes.mounts)
+            .map_err(|error| chain(&error))
+    }
+
+    /// Handles a CRIU notification. CRIU waits until this returns, and aborts on an error.
     /// `pre_resume_at` keeps the time of `pre-resume`, from which verification is timed.
     fn on_hook(
         &mut self,
@@ -304,57 +300,78 @@ impl Shim {
         images: &Path,
         pre_resume_at: &mut Instant,
     ) -> HookResult {
-        let agent_hook = match &notification.event {
-            // The agent sets up networking only for the main container.
-            CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
-                self.state.init = notification.pid.and_then(ProcessId::of);
-                return self.lock_shared_files(images);
-            }
-            CriuEvent::SetupNamespaces => RestoreHook::SetupNamespaces,
-            CriuEvent::PostRestore => {
-                self.unlock_shared_files();
-                // On shared files, the copy gets its file locks only once the original is gone, and
-                // so can't fetch pages from it afterwards. All pages must then be loaded first, as
-                // they must for verifying contents. Another container of the task may hold such
-                // locks too.
-                let is_only_container = self.bundle.role == ContainerRole::Standalone;
-                let may_lack_locks =
-                    self.state.locks_after.is_some() || self.shared.is_some() && !is_only_container;
-                return self.start_pager(has_contents(images) || may_lack_locks);
-            }
-            CriuEvent::PreResume => {
-                *pre_resume_at = Instant::now();
-                return Ok(());
-            }
-            CriuEvent::PostResume => {
-                self.state.verified_us =
-                    u64::try_from(pre_resume_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-                // The agent's `PostRestore` hook is CRIU's `post-resume`, at which the container is
-                // complete, verified and still frozen.
-                RestoreHook::PostRestore
+        match &notification.event {
+            CriuEvent::SetupNamespaces => {
+                self.await_network_setup(notification.pid)?;
+                self.lock_shared_files(images)
             }
             // CRIU has recreated a terminal whose master was outside the container.
             CriuEvent::OrphanPtsMaster => {
-                if self.bundle.has_terminal()
-                    && let Some(output) = &mut self.output
-                {
-                    output.terminal = output.terminal.take().or(notification.fd);
-                }
-                return Ok(());
+                self.keep_terminal(notification.fd);
+                Ok(())
             }
-            _ => return Ok(()),
-        };
+            CriuEvent::PostRestore => {
+                self.unlock_shared_files();
+                self.start_pager(self.needs_all_pages_before_resume(images))
+            }
+            CriuEvent::PreResume => {
+                *pre_resume_at = Instant::now();
+                Ok(())
+            }
+            // The container is now complete, verified and still frozen. The agent calls this point
+            // `PostRestore`, although CRIU uses that name for an earlier one.
+            CriuEvent::PostResume => {
+                self.state.verified_us =
+                    u64::try_from(pre_resume_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                self.record_init(notification.pid);
+                self.await_hook_reply(RestoreHook::PostRestore)
+            }
+            _ => Ok(()),
+        }
+    }
 
-        if let Some(init) = notification.pid.and_then(ProcessId::of) {
+    /// Records the restored init, and waits until the agent has set up its network.
+    fn await_network_setup(&mut self, init_pid: Option<i32>) -> HookResult {
+        // A secondary container uses the main container's network, so there is nothing to wait for.
+        if self.bundle.role.shares().is_some() {
+            self.state.init = init_pid.and_then(ProcessId::of);
+            return Ok(());
+        }
+
+        self.record_init(init_pid);
+        self.await_hook_reply(RestoreHook::SetupNamespaces)
+    }
+
+    /// Records the restored init, if CRIU has reported one that exists.
+    fn record_init(&mut self, pid: Option<i32>) {
+        if let Some(init) = pid.and_then(ProcessId::of) {
             self.state.init = Some(init);
         }
+    }
 
-        self.await_hook_reply(agent_hook)?;
-        if agent_hook == RestoreHook::SetupNamespaces {
-            self.lock_shared_files(images)
-        } else {
-            Ok(())
+    /// Keeps the first PTY master that CRIU sends, if the container should have a terminal.
+    fn keep_terminal(&mut self, master: Option<OwnedFd>) {
+        if self.bundle.has_terminal()
+            && let Some(output) = &mut self.output
+            && output.terminal.is_none()
+        {
+            output.terminal = master;
         }
+    }
+
+    /// Whether the container's memory must be complete before it runs, instead of being loaded on
+    /// demand.
+    fn needs_all_pages_before_resume(&self, images: &Path) -> bool {
+        let verifies_contents = has_contents(images);
+
+        // On shared files, the copy gets its file locks only once the original is gone, and so
+        // can't fetch pages from it afterwards. Another container of the task may hold such locks
+        // too.
+        let waits_for_locks = self.state.locks_after.is_some();
+        let others_may_wait_for_locks =
+            self.shared.is_some() && self.bundle.role != ContainerRole::Standalone;
+
+        verifies_contents || waits_for_locks || others_may_wait_for_locks
     }
 
     /// Waits for the agent's reply to `hook`, while continuing to serve requests.
@@ -367,7 +384,7 @@ impl Shim {
         self.persist_state();
         self.broadcast(&ShimEvent::Held { hook, pid });
 
-        while self.restore_verdict.is_none() {
+        while self.restore_verdict == RestoreVerdict::Pending {
             if self.restoring.as_ref().is_some_and(has_exited) {
                 return Err(HookRefusal::because(
                     "the restore ended while waiting for the agent's reply",
@@ -378,16 +395,13 @@ impl Shim {
 
         self.state.held = None;
         self.persist_state();
-        match self.restore_verdict {
-            Some(true) => {
-                self.restore_verdict = None;
-                Ok(())
-            }
-            // Keep the rejection, so that no later hook can override it.
-            Some(false) | None => {
-                Err(self.paging.take_hook_error().unwrap_or_else(aborted_by_agent))
-            }
+        if self.restore_verdict == RestoreVerdict::Abort {
+            // The verdict isn't reset, so that no later hook can override it.
+            return Err(self.paging.take_hook_error().unwrap_or_else(aborted_by_agent));
         }
+
+        self.restore_verdict = RestoreVerdict::Pending;
+        Ok(())
     }
 
     /// Takes over the init process that CRIU has restored, and reports the container as running.
@@ -405,8 +419,8 @@ impl Shim {
             "failed to set the container's parent-death signal",
             set_parent_death_signal(pid),
         );
-        if let Some(Err(cause)) = self.output.as_mut().map(ContainerIo::read_terminal) {
-            log_error("failed to read the container's terminal", &cause);
+        if let Some(output) = &mut self.output {
+            log_failure("failed to read the container's terminal", output.read_terminal());
         }
 
         self.state.init = ProcessId::of(pid).or(self.state.init);
@@ -442,8 +456,13 @@ impl Shim {
         }
 
         self.broadcast(&ShimEvent::RestoreFailed { message: message.clone() });
-        self.finish((255, None), Some(message));
+        self.record_exit((UNKNOWN_EXIT_CODE, None), Some(message));
     }
+}
+
+fn tmpfs_destinations(bundle: &Bundle) -> Vec<PathBuf> {
+    let tmpfs_mounts = bundle.filesystems().into_iter().filter(|filesystem| !filesystem.is_root());
+    tmpfs_mounts.map(|tmpfs| tmpfs.destination).collect()
 }
 
 fn aborted_by_agent() -> HookRefusal {
@@ -456,12 +475,12 @@ fn start_criu(
     params: &RestoreParams,
     root: &Path,
     externals: &[ExternalMount],
-    bundle: &crate::bundle::Bundle,
+    bundle: &Bundle,
     ends: &ContainerEnds,
 ) -> Result<PreparedRestore, Refusal> {
     let mut criu = Criu::at(params.criu.clone());
     log_failure("failed to cache CRIU's kernel feature checks", criu.warm_cache());
-    let mount = |external: &ExternalMount| {
+    let staged_source = |external: &ExternalMount| {
         Some(MountSource { path: external.path.clone(), source: external.staged.clone()? })
     };
 
@@ -469,7 +488,7 @@ fn start_criu(
         images: params.images_dir.clone(),
         logs: params.log_dir.clone(),
         root: root.to_owned(),
-        mounts: externals.iter().filter_map(mount).collect(),
+        mounts: externals.iter().filter_map(staged_source).collect(),
         shares: bundle.role.shares(),
         cgroups: bundle.cgroup.dirs().map(Path::to_owned).collect(),
         security_context: Some(crate::context::security_context(bundle)?),
@@ -482,125 +501,4 @@ fn start_criu(
     };
     let stdio = [ends.stdin.as_ref(), Some(&ends.stdout), Some(&ends.stderr)];
     prepare(&criu, spec, stdio.map(|pipe| pipe.map(AsFd::as_fd))).map_err(refused)
-}
-
-/// Checks that `run_dir` and its ancestors are world-searchable. CRIU's child enters the
-/// container's user namespace before it opens the mounts staged there.
-fn check_searchable(run_dir: &Path) -> Result<(), OsError> {
-    for dir in run_dir.ancestors() {
-        if fs::metadata(dir).path_context(STAGE, dir)?.permissions().mode() & 0o001 == 0 {
-            let text = "directory must be searchable by container users (chmod 711)";
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
-                .path_context(STAGE, dir);
-        }
-    }
-    Ok(())
-}
-
-/// Attaches the container's mounts under `run_dir`, from where CRIU bind-mounts them during the
-/// restore. Returns them together with the `masked` paths, which are covered by `/dev/null` or by
-/// the directory `empty`.
-fn stage(
-    run_dir: &Path,
-    steps: MountSteps,
-    empty: OwnedFd,
-    masked: &[String],
-) -> Result<Vec<ExternalMount>, OsError> {
-    let dir = run_dir.join("mounts");
-    let mut externals = Vec::new();
-    let mut staged_null = None;
-    let mut mounts = steps.mounts.into_iter();
-    for step in steps.steps {
-        // CRIU mounts kernel file systems such as `/proc` itself.
-        let MountAction::Attach(backing) = step.action else { continue };
-        let Some(mount) = mounts.next() else { continue };
-        let staged = dir.join(externals.len().to_string());
-        attach(&mount, &staged)?;
-        if backing == MountBacking::Devices {
-            staged_null = Some(stage_null(&staged, &dir.join("null"))?);
-        }
-        externals.push(ExternalMount { path: step.destination, backing, staged: Some(staged) });
-    }
-
-    let staged_empty = dir.join("empty");
-    attach(&empty, &staged_empty)?;
-    for path in masked.iter().map(PathBuf::from) {
-        // Whether a masked path exists, and its type, depend on the kernel of the restoring node.
-        let (backing, staged) = match fs::metadata(&path) {
-            Ok(found) if found.is_dir() => (MountBacking::EmptyDir, Some(staged_empty.clone())),
-            Ok(_file) => (MountBacking::NullFile, staged_null.clone()),
-            Err(_missing) => continue,
-        };
-        externals.push(ExternalMount { path, backing, staged });
-    }
-
-    Ok(externals)
-}
-
-/// Attaches the container's `/dev/null` at `at` as a mount of its own, because CRIU accepts only
-/// mount points as sources of external mounts.
-fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, OsError> {
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let null = open_tree(CWD, dev.join("null"), flags).path_context(STAGE, at)?;
-    attach(&null, at)?;
-    Ok(at.to_owned())
-}
-
-/// Attaches a detached mount at `target` with private propagation, creating the mount point if
-/// needed.
-fn attach(mount: &OwnedFd, target: &Path) -> Result<(), OsError> {
-    try_attach(mount, target).path_context(STAGE, target)
-}
-
-fn try_attach(mount: &OwnedFd, target: &Path) -> io::Result<()> {
-    let stat = rustix::fs::fstat(mount)?;
-    if rustix::fs::FileType::from_raw_mode(stat.st_mode) == rustix::fs::FileType::Directory {
-        fs::create_dir_all(target)?;
-    } else {
-        fs::write(target, "")?;
-    }
-
-    move_mount(mount, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-    mount_change(target, MountPropagationFlags::PRIVATE)?;
-    Ok(())
-}
-
-/// Creates the staging directories for mounts that don't exist yet when CRIU starts.
-fn stage_later(
-    root: &Path,
-    backing: MountBacking,
-    destinations: Vec<PathBuf>,
-) -> Result<Vec<ExternalMount>, OsError> {
-    let mut externals = Vec::new();
-    for (number, path) in destinations.into_iter().enumerate() {
-        let staged = staging_path(root, backing, number);
-        fs::create_dir_all(&staged).path_context(STAGE, &staged)?;
-        externals.push(ExternalMount { path, backing, staged: Some(staged) });
-    }
-    Ok(externals)
-}
-
-/// Attaches mounts at the directories that [`stage_later`] has created.
-fn attach_later(root: &Path, backing: MountBacking, mounts: &[OwnedFd]) -> Result<(), OsError> {
-    for (number, mount) in mounts.iter().enumerate() {
-        attach(mount, &staging_path(root, backing, number))?;
-    }
-    Ok(())
-}
-
-/// Returns a sibling of the container's `root`, under the same shared mount.
-fn staging_path(root: &Path, backing: MountBacking, number: usize) -> PathBuf {
-    root.with_file_name(format!("{backing:?}-{number}").to_lowercase())
-}
-
-/// Creates the mount point for the container's root filesystem under a shared mount. CRIU may run
-/// in a copy of the shim's mount namespace, and shared propagation makes later mounts visible
-/// there.
-fn create_shared_root(run_dir: &Path) -> Result<PathBuf, OsError> {
-    let shared = run_dir.join("rootfs");
-    let root = shared.join("root");
-    fs::create_dir_all(&root).path_context(STAGE, &root)?;
-    mount_bind(&shared, &shared).path_context(STAGE, &shared)?;
-    mount_change(&shared, MountPropagationFlags::SHARED).path_context(STAGE, &shared)?;
-    Ok(root)
 }

@@ -14,6 +14,7 @@ use super::Shim;
 use crate::bundle::ContainerRole;
 use crate::client::Container;
 use crate::pidfd::ProcessHandle;
+use crate::protocol::SETUP_FAILED;
 use crate::state::read_state;
 
 /// The main container whose namespaces a secondary container joins.
@@ -53,24 +54,26 @@ impl MainContainer {
         let (mut reader, mut writer) = io::pipe()?;
         let Forked::Parent(_, intermediate) = clone3(&CloneOptions::default())? else {
             // This is the intermediate process. Only the new init returns from here.
-            let result = match self.fork_sibling(options) {
+            let pid_or_errno = match self.fork_sibling(options) {
                 Ok(Forked::Child) => return Ok(Forked::Child),
                 Ok(Forked::Parent(pid, _)) => pid,
                 Err(cause) => -cause.raw_os_error().unwrap_or(libc::EINVAL),
             };
-            exit_now(i32::from(writer.write_all(&result.to_ne_bytes()).is_err()))
+            let reported = writer.write_all(&pid_or_errno.to_ne_bytes());
+            exit_now(if reported.is_ok() { 0 } else { 1 })
         };
 
         drop(writer);
         waitid(WaitId::PidFd(intermediate.as_fd()), WaitIdOptions::EXITED)?;
-        let mut result = [0; 4];
-        reader.read_exact(&mut result)?;
+        let mut bytes = [0; 4];
+        reader.read_exact(&mut bytes)?;
+        let pid_or_errno = i32::from_ne_bytes(bytes);
 
-        let result = i32::from_ne_bytes(result);
-        // A result that isn't positive is a negated errno.
-        let pid =
-            Pid::from_raw(result.max(0)).ok_or_else(|| io::Error::from_raw_os_error(-result))?;
-        Ok(Forked::Parent(result, pidfd_open(pid, PidfdFlags::empty())?))
+        // Only a positive number is a PID.
+        let Some(pid) = Pid::from_raw(pid_or_errno.max(0)) else {
+            return Err(io::Error::from_raw_os_error(-pid_or_errno));
+        };
+        Ok(Forked::Parent(pid_or_errno, pidfd_open(pid, PidfdFlags::empty())?))
     }
 
     /// Runs in the intermediate process: joins the shared namespaces, and forks init as a child of
@@ -90,11 +93,10 @@ impl MainContainer {
 
         // Orphans must be reparented within their container, because CRIU dumps a container as one
         // process tree.
-        if matches!(forked, Forked::Child)
-            && self.shares == SharedNamespaces::Processes
-            && set_child_subreaper(true).is_err()
-        {
-            exit_now(125);
+        let is_init = matches!(forked, Forked::Child);
+        let must_adopt_orphans = is_init && self.shares == SharedNamespaces::Processes;
+        if must_adopt_orphans && set_child_subreaper(true).is_err() {
+            exit_now(SETUP_FAILED);
         }
 
         Ok(forked)

@@ -1,6 +1,7 @@
 //! Populates empty volumes with the container image's files at their mount paths (`fromImage`).
 
 use std::fs::{self, File};
+use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use dray_image::ImageFiles;
@@ -42,22 +43,31 @@ fn fill(
     // writes to the volume, or the next start would copy over that data.
     let marker = format!("trusted.dray.filling.{container}");
     let root = File::open(local.mount_point())?;
-    let mut is_marked = match fgetxattr(&root, &marker, &mut [0_u8; 0]) {
-        Err(Errno::NODATA) => false,
-        found => found.map(|_| true)?,
-    };
+    let was_interrupted = has_attribute(&root, &marker)?;
 
-    if wanted.from_image && (is_marked || fs::read_dir(local.mount_point())?.next().is_none()) {
+    let must_copy = wanted.from_image && (was_interrupted || is_empty(&local.mount_point())?);
+    if must_copy {
         fsetxattr(&root, &marker, &[], XattrFlags::empty())?;
-        is_marked = true;
         root.sync_all()?;
         image.copy_directory(wanted.mount_path.as_ref(), &local.mount_point())?;
         syncfs(&root)?;
     }
 
-    if is_marked {
+    if must_copy || was_interrupted {
         fremovexattr(&root, &marker)?;
         root.sync_all()?;
     }
     Ok(())
+}
+
+fn has_attribute(file: &File, name: &str) -> Result<bool> {
+    match fgetxattr(file, name, &mut [0_u8; 0]) {
+        Ok(_) => Ok(true),
+        Err(Errno::NODATA) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn is_empty(dir: &Path) -> Result<bool> {
+    Ok(fs::read_dir(dir)?.next().is_none())
 }

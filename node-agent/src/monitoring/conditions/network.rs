@@ -29,16 +29,15 @@ pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) ->
     let mut unreachable = Vec::new();
     for (name, peer) in &assignment.peers {
         let address = peer.overlay_ip;
-        if machine
-            .blocking(move |machine| Ok(machine.network()?.ping(address)?))
-            .await
-            .unwrap_or(false)
-        {
+        let ping = machine.blocking(move |machine| Ok(machine.network()?.ping(address)?));
+        let has_answered = ping.await.unwrap_or(false);
+        if has_answered {
             return Ok(());
         }
 
         // A peer counts only if its agent answers outside the overlay. Otherwise it is just down.
-        if ask_silence(machine, name, peer).await.is_some() {
+        let is_peer_alive = ask_silence(machine, name, peer).await.is_some();
+        if is_peer_alive {
             unreachable.push(name.as_str());
         }
         if unreachable.len() == PEERS_MAX {

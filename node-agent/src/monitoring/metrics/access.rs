@@ -40,6 +40,12 @@ pub(super) struct Access {
     stranger: tokio::sync::Mutex<()>,
 }
 
+/// A scheduler's answer to whether a credential may read metrics.
+enum Verdict {
+    Accepted,
+    Refused(Refusal),
+}
+
 impl Access {
     pub(super) fn new(machine: &Machine, node: &NodeHandle) -> Access {
         Access {
@@ -51,49 +57,43 @@ impl Access {
     }
 
     /// Decides whether a request may read metrics, by its token or else its client certificate.
-    pub(super) async fn check(
+    pub(super) async fn authorize(
         &self,
         headers: &HeaderMap,
         peer: &PeerCertificate,
     ) -> Result<(), Refusal> {
-        let credential =
-            match (headers.get(AUTHORIZATION), peer.as_ref().map(|client| &client.peer)) {
-                (Some(header), _) => {
-                    Credential::Authorization(header.to_str().unwrap_or_default().into())
-                }
-                (None, Ok(Peer::User(name))) => Credential::User(name.clone()),
-                (None, _) => {
-                    return Err((StatusCode::UNAUTHORIZED, PeerError::NoCertificate.to_string()));
-                }
-            };
+        let credential = credential_of(headers, peer)?;
         let last_accepted_at = self.accepted.lock().get(&credential).copied();
+        if last_accepted_at.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
+            return Ok(());
+        }
+        let was_accepted = last_accepted_at.is_some();
 
-        let _stranger_guard = match last_accepted_at {
-            Some(at) if at.elapsed() < RECHECK_INTERVAL => return Ok(()),
-            // Anybody can make up a token, so the checks of unknown ones are rate-limited.
-            None if matches!(credential, Credential::Authorization(_)) => {
-                let guard = self.stranger.lock().await;
-                tokio::time::sleep(STRANGER_DELAY).await;
-                Some(guard)
-            }
-            Some(_) | None => None,
+        // Anybody can make up a token, so unknown ones are checked one at a time, with a delay.
+        let is_unknown_token = !was_accepted && matches!(credential, Credential::Authorization(_));
+        let _stranger_guard = if is_unknown_token {
+            let guard = self.stranger.lock().await;
+            tokio::time::sleep(STRANGER_DELAY).await;
+            Some(guard)
+        } else {
+            None
         };
 
-        match self.ask_any(&credential).await {
-            Some(Err(refusal)) => {
+        match self.ask_schedulers(&credential).await {
+            Some(Verdict::Accepted) => {}
+            Some(Verdict::Refused(refusal)) => {
                 self.accepted.lock().remove(&credential);
                 return Err(refusal);
             }
-            None if last_accepted_at.is_none() => {
-                return Err((
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "no scheduler responds to check the user".into(),
-                ));
-            }
             // If no scheduler responds, a credential that was accepted before stays accepted.
-            Some(Ok(())) | None => self.accept(credential),
+            None if was_accepted => {}
+            None => {
+                let message = "no scheduler responds to check the user".into();
+                return Err((StatusCode::SERVICE_UNAVAILABLE, message));
+            }
         }
 
+        self.accept(credential);
         Ok(())
     }
 
@@ -108,7 +108,7 @@ impl Access {
     }
 
     /// Returns the verdict of the first scheduler that has one.
-    async fn ask_any(&self, credential: &Credential) -> Option<Result<(), Refusal>> {
+    async fn ask_schedulers(&self, credential: &Credential) -> Option<Verdict> {
         for scheduler in self.node.schedulers(&self.machine.config.schedulers) {
             if let Ok(Some(verdict)) = timeout(CHECK_TIMEOUT, self.ask(scheduler, credential)).await
             {
@@ -120,11 +120,7 @@ impl Access {
 
     /// Asks one scheduler whether a credential may read metrics. `None` means that it gave no
     /// verdict.
-    async fn ask(
-        &self,
-        scheduler: SocketAddr,
-        credential: &Credential,
-    ) -> Option<Result<(), Refusal>> {
+    async fn ask(&self, scheduler: SocketAddr, credential: &Credential) -> Option<Verdict> {
         let channel = self
             .machine
             .credentials
@@ -132,15 +128,28 @@ impl Access {
             .ok()?;
 
         let request = UserCredential { credential: Some(credential.clone()) };
-        let Err(status) = AccessServiceClient::new(channel).check_metrics_access(request).await
-        else {
-            return Some(Ok(()));
-        };
-
-        match status.code() {
-            Code::Unauthenticated => Some(Err((StatusCode::UNAUTHORIZED, status.message().into()))),
-            Code::PermissionDenied => Some(Err((StatusCode::FORBIDDEN, status.message().into()))),
-            _ => None,
+        match AccessServiceClient::new(channel).check_metrics_access(request).await {
+            Ok(_) => Some(Verdict::Accepted),
+            Err(status) => {
+                let http_status = match status.code() {
+                    Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+                    Code::PermissionDenied => StatusCode::FORBIDDEN,
+                    _ => return None,
+                };
+                Some(Verdict::Refused((http_status, status.message().into())))
+            }
         }
+    }
+}
+
+/// Returns a request's token or, if it has none, the user of its client certificate.
+fn credential_of(headers: &HeaderMap, peer: &PeerCertificate) -> Result<Credential, Refusal> {
+    if let Some(header) = headers.get(AUTHORIZATION) {
+        return Ok(Credential::Authorization(header.to_str().unwrap_or_default().into()));
+    }
+
+    match peer.as_ref().map(|client| &client.peer) {
+        Ok(Peer::User(name)) => Ok(Credential::User(name.clone())),
+        _ => Err((StatusCode::UNAUTHORIZED, PeerError::NoCertificate.to_string())),
     }
 }

@@ -86,7 +86,7 @@ struct Sample<'a> {
 }
 
 /// Adds the metrics of this node's containers. With `skips_frozen`, frozen ones are left out.
-pub(super) fn add(
+pub(super) fn add_containers(
     scrape: &mut Scrape,
     machine: &Machine,
     assignment: &Assignment,
@@ -95,20 +95,28 @@ pub(super) fn add(
     let samples = read_samples(machine, assignment, skips_frozen);
     add_gauges(scrape, &samples);
 
+    add_counters(scrape, &samples, PLAIN, None);
     // cAdvisor gives its CPU and network series one more label each.
-    for (counters, extra_label) in
-        [(PLAIN, None), (CPU, Some(("cpu", "total"))), (NETWORK, Some(("interface", "eth0")))]
-    {
-        let extra_label = extra_label.map(|(key, value)| (key, value.to_owned()));
-        let mut rows = scrape
-            .rows(&samples, |sample| sample.labels.iter().chain(&extra_label).cloned().collect());
-        for (counter, name, help) in counters {
-            // Times are counted in microseconds.
-            let divisor = if name.ends_with("_seconds_total") { 1e6 } else { 1.0 };
-            rows = rows.add(name, help, |sample| {
-                sample.totals.counters.get(counter).map(|value| *value as f64 / divisor)
-            });
-        }
+    add_counters(scrape, &samples, CPU, Some(("cpu", "total")));
+    add_counters(scrape, &samples, NETWORK, Some(("interface", "eth0")));
+}
+
+fn add_counters(
+    scrape: &mut Scrape,
+    samples: &[Sample<'_>],
+    counters: Counters,
+    extra_label: Option<(&'static str, &str)>,
+) {
+    let extra_label = extra_label.map(|(key, value)| (key, value.to_owned()));
+    let mut rows =
+        scrape.rows(samples, |sample| sample.labels.iter().chain(&extra_label).cloned().collect());
+
+    for (counter, name, help) in counters {
+        // Times are counted in microseconds.
+        let divisor = if name.ends_with("_seconds_total") { 1e6 } else { 1.0 };
+        rows = rows.add(name, help, |sample| {
+            sample.totals.counters.get(counter).map(|value| *value as f64 / divisor)
+        });
     }
 }
 

@@ -42,33 +42,44 @@ pub(super) fn answer(
     name: &str,
     kind: RecordType,
 ) -> Answer {
-    let qualified = |labels: &[&str]| qualify(&labels.join("."), client_namespace);
     let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
+    // `None` if the name isn't one of the cluster's.
     let cluster_answer = match labels.as_slice() {
         // RFC 6761: `localhost` names always resolve to the loopback address.
         [.., "localhost"] => Some(records(vec![Ipv4Addr::LOCALHOST], kind)),
         // An SRV name, such as `_http._tcp.shop`.
         [port, protocol @ ("_tcp" | "_udp"), workload @ ..] => {
-            service(catalog, &qualified(workload))
+            service(catalog, &qualify(&workload.join("."), client_namespace))
                 .map(|found| srv_records(found, client_namespace, port, protocol, kind))
         }
         [d, c, b, a, "in-addr", "arpa"] => {
             let address = format!("{a}.{b}.{c}.{d}").parse().ok();
             address.map(|address| reverse_lookup(catalog, ranges, client_namespace, address, kind))
         }
-        // `tasks.shop` lists the workload's ready tasks. Any other name is a workload or a task.
         host => {
-            let workload = host.strip_prefix(&["tasks"]);
-            let addresses =
-                match workload.and_then(|workload| service(catalog, &qualified(workload))) {
-                    Some((_, service)) => Some(service.ready().collect()),
-                    None => find(catalog, &qualified(host)),
-                };
+            let addresses = host_addresses(catalog, client_namespace, host);
             addresses.map(|addresses| records(addresses, kind))
         }
     };
 
     cluster_answer.unwrap_or(Answer::Forward)
+}
+
+/// Resolves the `labels` of a host name. `tasks.shop` lists the ready tasks of the workload `shop`,
+/// if that exists. Any other name is a workload or a task.
+fn host_addresses(
+    catalog: &Catalog,
+    client_namespace: &str,
+    labels: &[&str],
+) -> Option<Vec<Ipv4Addr>> {
+    let qualified = |labels: &[&str]| qualify(&labels.join("."), client_namespace);
+
+    if let ["tasks", workload @ ..] = labels
+        && let Some((_, service)) = service(catalog, &qualified(workload))
+    {
+        return Some(service.ready().collect());
+    }
+    find(catalog, &qualified(labels))
 }
 
 /// Resolves a name in the querying task's `hostAliases`. `target` is what the alias points to: an
@@ -166,17 +177,24 @@ fn reverse_lookup(
         return Answer::Forward;
     }
 
-    // The address is either a task's or a workload's service IP.
-    let name = catalog.services.iter().find_map(|(name, service)| {
-        let task = service.tasks.iter().find(|(_, task)| task.ip == address);
-        let workload_name =
-            (service.address == Some(address)).then(|| spelled(name, client_namespace));
-        task.map(|(slot, _)| spelled(self::task(name, *slot), client_namespace)).or(workload_name)
-    });
+    let name = name_of(catalog, client_namespace, address);
     let Some(name) = name.and_then(|name| Name::from_ascii(name).ok()) else {
         return Answer::NxDomain;
     };
     of_type([RData::PTR(PTR(name))], kind)
+}
+
+/// Finds the task or the workload that has an address, and spells its name for the client.
+fn name_of(catalog: &Catalog, client_namespace: &str, address: Ipv4Addr) -> Option<String> {
+    for (workload, service) in &catalog.services {
+        if let Some((slot, _)) = service.tasks.iter().find(|(_, task)| task.ip == address) {
+            return Some(spelled(task(workload, *slot), client_namespace));
+        }
+        if service.address == Some(address) {
+            return Some(spelled(workload, client_namespace));
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -194,31 +194,38 @@ impl Upstreams {
     /// no records. If none responds, returns the last failure.
     async fn look_up(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
         let mut failure = NetError::from("no upstream resolver is configured");
-        let is_silent = |upstream: &&Upstream| upstream.timed_out.load(Ordering::Relaxed);
-        let first_timeout = |upstream| {
-            if is_silent(&upstream) { UNRESPONSIVE_UPSTREAM_TIMEOUT } else { UPSTREAM_TIMEOUT }
-        };
-        let first_pass = self.resolvers.iter().map(|upstream| (upstream, first_timeout(upstream)));
-
-        // If no other resolver responds, retry the unresponsive ones with the full timeout.
-        let second_pass =
-            self.resolvers.iter().filter(is_silent).map(|upstream| (upstream, UPSTREAM_TIMEOUT));
-        // Collect the attempts first, because the loop changes which resolvers count as silent.
-        for (upstream, time_limit) in first_pass.chain(second_pass).collect::<Vec<_>>() {
+        for (upstream, time_limit) in self.plan_attempts() {
             let answer = timeout(time_limit, upstream.resolver.lookup(name.clone(), kind)).await;
             let has_timed_out = matches!(&answer, Err(_) | Ok(Err(NetError::Timeout)));
             upstream.timed_out.store(has_timed_out, Ordering::Relaxed);
 
             match answer {
-                Ok(Err(error)) if !matches!(error, NetError::Dns(DnsError::NoRecordsFound(_))) => {
-                    failure = error
-                }
-                Ok(answer) => return answer,
+                Ok(Ok(found)) => return Ok(found),
+                Ok(Err(error @ NetError::Dns(DnsError::NoRecordsFound(_)))) => return Err(error),
+                Ok(Err(error)) => failure = error,
                 Err(_) => failure = NetError::Timeout,
             }
         }
 
         Err(failure)
+    }
+
+    /// Lists the resolvers to query, each with its timeout. One whose last query timed out gets a
+    /// short timeout first, and the full one only after all others have failed.
+    fn plan_attempts(&self) -> Vec<(&Upstream, Duration)> {
+        let mut attempts = Vec::new();
+        let mut retries = Vec::new();
+        for upstream in self.resolvers.iter() {
+            if upstream.timed_out.load(Ordering::Relaxed) {
+                attempts.push((upstream, UNRESPONSIVE_UPSTREAM_TIMEOUT));
+                retries.push((upstream, UPSTREAM_TIMEOUT));
+            } else {
+                attempts.push((upstream, UPSTREAM_TIMEOUT));
+            }
+        }
+
+        attempts.extend(retries);
+        attempts
     }
 }
 

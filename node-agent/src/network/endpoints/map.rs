@@ -125,22 +125,10 @@ impl EndpointMap {
         let before = std::mem::replace(&mut self.assigned, assigned);
         let previous_index = std::mem::replace(&mut self.generation, assignment.generation);
 
-        // Subscribe to the addresses that the assignment has dropped.
         for (address, node) in &before {
-            if self.assigned.contains_key(address) {
-                continue;
-            }
-
-            let reported = match self.followed.get(address) {
-                // A scheduler has reported a location that is newer than the previous assignment.
-                Some(Some(reported)) if reported.index > previous_index => Some(*reported),
-                _ if *node == self.here => None,
-                _ => Some(ReportedLocation { node: *node, index: previous_index }),
-            };
-            let is_followed = self.followed.insert(*address, reported).is_some();
-            // Subscribing again makes the scheduler repeat the location of an unknown address.
-            if !is_followed || reported.is_none() {
-                self.unsent.subscribe.insert(*address);
+            if !self.assigned.contains_key(address) {
+                let last_assigned = ReportedLocation { node: *node, index: previous_index };
+                self.subscribe_to_dropped(*address, last_assigned);
             }
         }
 
@@ -151,6 +139,23 @@ impl EndpointMap {
             }
         }
         changed
+    }
+
+    /// Subscribes to an address that the assignment no longer locates.
+    fn subscribe_to_dropped(&mut self, address: Ipv4Addr, last_assigned: ReportedLocation) {
+        let location = match self.followed.get(&address) {
+            // A scheduler has reported a location that is newer than the previous assignment.
+            Some(Some(reported)) if reported.index > last_assigned.index => Some(*reported),
+            // The task has left this node, for an unknown one.
+            _ if last_assigned.node == self.here => None,
+            _ => Some(last_assigned),
+        };
+
+        let was_subscribed = self.followed.insert(address, location).is_some();
+        // Subscribing again makes the scheduler repeat the location of an unknown address.
+        if !was_subscribed || location.is_none() {
+            self.unsent.subscribe.insert(address);
+        }
     }
 
     /// Resets the Raft log indexes of the cached endpoint locations, so that any scheduler's update

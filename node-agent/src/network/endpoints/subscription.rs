@@ -65,37 +65,30 @@ pub(super) async fn run_stream(
     node: NodeHandle,
     events: mpsc::Sender<SubscriptionEvent>,
 ) {
-    // Spreads the nodes over the schedulers.
+    // A hash of the node's name spreads the nodes over the schedulers.
     let mut scheduler_index: usize = machine.config.name.as_str().bytes().map(usize::from).sum();
-    let mut failures = 0_usize;
+    let mut consecutive_failures = 0_usize;
     let mut failed_rounds = 0_u32;
     // The latest Raft log position that this node knows. A scheduler's log must contain it.
     let mut seen = None;
     loop {
-        // Once another leader has admitted this node, its log is authoritative, even if it lacks
-        // entries seen on an earlier stream.
-        let assigned = node.assignment().position;
-        let has_same_leader = |reported: &LogPosition| {
-            assigned.is_some_and(|assigned| assigned.leadership == reported.leadership)
-        };
-        seen = LogPosition::latest([seen.filter(has_same_leader), assigned]);
-
+        seen = required_position(seen, node.assignment().position);
         let schedulers = node.schedulers(&machine.config.schedulers);
         let scheduler = schedulers[scheduler_index % schedulers.len()];
 
         // Accept stale data only after every scheduler has failed to provide current data.
-        let accept_old = failures >= schedulers.len();
+        let accept_old = consecutive_failures >= schedulers.len();
         let outcome = subscribe(&machine, scheduler, accept_old, &mut seen, &events).await;
-        let reason = outcome
-            .as_ref()
-            .map_or_else(|error| format!("{error:#}"), |()| "the stream has ended".into());
-
+        let reason = match &outcome {
+            Ok(()) => "the stream has ended".to_owned(),
+            Err(error) => format!("{error:#}"),
+        };
         // The receiver outlives this future.
         let _ = events.send(SubscriptionEvent::Ended(format!("{scheduler}: {reason}"))).await;
 
         match outcome {
             Ok(()) => {
-                failures = 0;
+                consecutive_failures = 0;
                 failed_rounds = 0;
             }
             Err(error) => {
@@ -104,17 +97,30 @@ pub(super) async fn run_stream(
                     accept_old,
                     "endpoint subscription failed; trying the next scheduler: {error:#}"
                 );
-                failures += 1;
+                consecutive_failures += 1;
             }
         }
 
         scheduler_index += 1;
         // Back off each time that all schedulers have failed in a row.
-        if failures > 0 && failures.is_multiple_of(schedulers.len()) {
+        if consecutive_failures > 0 && consecutive_failures.is_multiple_of(schedulers.len()) {
             tokio::time::sleep(ROUND_BACKOFF.delay(failed_rounds)).await;
             failed_rounds = failed_rounds.saturating_add(1);
         }
     }
+}
+
+/// Returns the later of the Raft log positions from earlier streams (`seen`) and from the node's
+/// assignment. Once another leader has admitted this node, its log is authoritative, even if it
+/// lacks entries seen on an earlier stream. `seen` doesn't count then.
+fn required_position(
+    seen: Option<LogPosition>,
+    assigned: Option<LogPosition>,
+) -> Option<LogPosition> {
+    let has_same_leader = |seen: &LogPosition| {
+        assigned.is_some_and(|assigned| assigned.leadership == seen.leadership)
+    };
+    LogPosition::latest([seen.filter(has_same_leader), assigned])
 }
 
 /// Subscribes to endpoint locations on a scheduler and forwards its updates to `events`. Fails if
@@ -138,18 +144,20 @@ async fn subscribe(
     let updates =
         timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(request_queue))).await;
     let updates = updates.context("timed out waiting for the scheduler")??.into_inner();
+
+    // The resolver closes the stream by dropping the handle.
     let closed = CancellationToken::new();
     let handle = SubscriptionHandle { requests, _open: closed.clone().drop_guard() };
     events.send(SubscriptionEvent::Connected(handle)).await?;
 
-    listen(updates, &closed, seen, events).await
+    forward_updates(updates, &closed, seen, events).await
 }
 
 /// Forwards a scheduler's updates to `events`, and advances `seen`, until the stream ends. The end
 /// counts as a success if the stream has delivered an update, unless a message was invalid.
 ///
 /// `closed` fires when the resolver drops its [`SubscriptionHandle`] to give up on this scheduler.
-async fn listen(
+async fn forward_updates(
     mut updates: Streaming<EndpointUpdate>,
     closed: &CancellationToken,
     seen: &mut Option<LogPosition>,
@@ -169,6 +177,7 @@ async fn listen(
             Ok(Some(update)) => {
                 *seen = LogPosition::latest([*seen, update.position]);
                 events.send(SubscriptionEvent::Update(update)).await?;
+                has_received = true;
             }
             Err(status) if status.code() == Code::InvalidArgument => {
                 return Err(anyhow!("invalid message: {}", status.message()));
@@ -177,7 +186,5 @@ async fn listen(
             Ok(None) => return Err(anyhow!("scheduler closed the stream")),
             Err(status) => return Err(anyhow!("scheduler ended the stream: {status}")),
         }
-
-        has_received = true;
     }
 }

@@ -28,9 +28,14 @@ pub(super) async fn run(ips: FloatingIps) {
     let Some(program) = &ips.machine.config.floating_ip_hook else { return };
     let path = ips.machine.config.run_dir.join("floating-ips.json");
     let left: BTreeMap<Ipv4Addr, InstanceId> = read_json(&path).ok().flatten().unwrap_or_default();
-    let mut hook =
-        Hook { ips: &ips, program, path: &path, seen: BTreeMap::new(), repeats: BTreeMap::new() };
-    hook.seen.extend(left.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
+    let mut hook = Hook {
+        ips: &ips,
+        program,
+        path: &path,
+        unreleased: BTreeMap::new(),
+        repeats: BTreeMap::new(),
+    };
+    hook.unreleased.extend(left.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
 
     let mut assignment = ips.node.watch_assignment();
     loop {
@@ -45,43 +50,56 @@ pub(super) async fn run(ips: FloatingIps) {
 struct Hook<'a> {
     ips: &'a FloatingIps,
     program: &'a Path,
-    /// The file that lists the addresses in `seen`.
+    /// The file that lists the addresses in `unreleased`.
     path: &'a Path,
     /// The addresses that are yet to be released, and when each was last this node's.
-    seen: BTreeMap<Ipv4Addr, (InstanceId, Instant)>,
+    unreleased: BTreeMap<Ipv4Addr, (InstanceId, Instant)>,
     /// When `acquire` runs a second time, in case a slow call on the previous node has overridden
     /// the first.
     repeats: BTreeMap<Ipv4Addr, Instant>,
 }
 
 impl Hook<'_> {
-    /// Calls the hook for every change, and returns the last failure.
+    /// Calls the hook to acquire each address that this node has gained, once more a while later,
+    /// and to release each that it has lost. Tries all addresses, and returns the last failure.
     async fn sync(&mut self) -> Result<()> {
-        // Forget the acquisitions of addresses that this node no longer holds for the same
-        // instance.
-        let held = self.held();
-        self.ips
-            .acquired
-            .send_modify(|acquired| acquired.retain(|address, id| held.get(address) == Some(id)));
-        self.repeats.retain(|address, _| self.ips.acquired.borrow().contains_key(address));
-        self.seen.extend(held.iter().map(|(address, id)| (*address, (id.clone(), Instant::now()))));
+        self.record_held_addresses();
 
         let mut result = Ok(());
-        for (address, (id, last_held_at)) in self.seen.clone() {
+        for (address, (id, last_held_at)) in self.unreleased.clone() {
             // Look again, because the hook's call for an earlier address may have taken long.
             let is_held = self.held().get(&address) == Some(&id);
             let is_first = !self.ips.acquired.borrow().contains_key(&address);
             let is_repeat_due =
                 self.repeats.get(&address).is_some_and(|due| *due <= Instant::now());
 
-            if is_held && (is_first || is_repeat_due) {
-                result = self.acquire(address, id, is_first).await.and(result);
+            let called = if is_held && (is_first || is_repeat_due) {
+                self.acquire(address, id, is_first).await
             } else if !is_held && last_held_at.elapsed() >= RELEASE_DELAY {
-                result = self.release(address, &id).await.and(result);
+                self.release(address, &id).await
+            } else {
+                Ok(())
+            };
+            if called.is_err() {
+                result = called;
             }
         }
 
         result
+    }
+
+    /// Notes which addresses this node holds now, and forgets the acquisitions of those that it no
+    /// longer holds for the same instance.
+    fn record_held_addresses(&mut self) {
+        let held = self.held();
+        self.ips
+            .acquired
+            .send_modify(|acquired| acquired.retain(|address, id| held.get(address) == Some(id)));
+        self.repeats.retain(|address, _| self.ips.acquired.borrow().contains_key(address));
+
+        for (address, id) in held {
+            self.unreleased.insert(address, (id, Instant::now()));
+        }
     }
 
     async fn acquire(&mut self, address: Ipv4Addr, id: InstanceId, is_first: bool) -> Result<()> {
@@ -103,7 +121,7 @@ impl Hook<'_> {
 
     async fn release(&mut self, address: Ipv4Addr, id: &InstanceId) -> Result<()> {
         self.call("release", address, id).await?;
-        self.seen.remove(&address);
+        self.unreleased.remove(&address);
         self.save()
     }
 
@@ -114,10 +132,9 @@ impl Hook<'_> {
     }
 
     fn save(&self) -> Result<()> {
-        write_json(
-            self.path,
-            &self.seen.iter().map(|(address, (id, _))| (address, id)).collect::<BTreeMap<_, _>>(),
-        )
+        let instances: BTreeMap<_, _> =
+            self.unreleased.iter().map(|(address, (id, _))| (address, id)).collect();
+        write_json(self.path, &instances)
     }
 
     /// Runs the hook once, with `acquire` or `release` as the `verb`.

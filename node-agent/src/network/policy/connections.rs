@@ -22,8 +22,10 @@ type Addresses = BTreeSet<Ipv4Addr>;
 /// that have disappeared.
 #[derive(Debug, Default)]
 struct KnownTasks {
-    /// The IPs of tasks that may have had a container, and the IPs of all tasks.
-    known: [Addresses; 2],
+    /// The IPs of tasks that may have had a container.
+    occupied: Addresses,
+    /// The IPs of all tasks.
+    all: Addresses,
     index: u64,
 }
 
@@ -39,21 +41,24 @@ struct DepartedTasks {
 impl KnownTasks {
     /// Returns the tasks that have disappeared since the previous version of the workload catalog.
     /// Ignores an older version from a lagging scheduler.
-    fn gone(&mut self, catalog: &Catalog) -> DepartedTasks {
+    fn advance_to(&mut self, catalog: &Catalog) -> DepartedTasks {
         if catalog.index < self.index {
             return DepartedTasks::default();
         }
 
-        let all = catalog.services.values().flat_map(|service| service.tasks.values());
-        let now = [
-            all.clone().filter(|task| !task.gone).map(|task| task.ip).collect(),
-            all.map(|task| task.ip).collect(),
-        ];
-        let gone = |which: usize| self.known[which].difference(&now[which]).copied().collect();
-        let gone = DepartedTasks { empty: gone(0), removed: gone(1) };
-        *self = KnownTasks { known: now, index: catalog.index };
+        let tasks = catalog.services.values().flat_map(|service| service.tasks.values());
+        let now = KnownTasks {
+            occupied: tasks.clone().filter(|task| !task.gone).map(|task| task.ip).collect(),
+            all: tasks.map(|task| task.ip).collect(),
+            index: catalog.index,
+        };
+        let departed = DepartedTasks {
+            empty: self.occupied.difference(&now.occupied).copied().collect(),
+            removed: self.all.difference(&now.all).copied().collect(),
+        };
 
-        gone
+        *self = now;
+        departed
     }
 }
 
@@ -72,13 +77,14 @@ pub(super) async fn close_departed(
     catalog.mark_changed();
 
     while catalog.changed().await.is_ok() {
-        let gone = known.gone(&catalog.borrow_and_update());
-        if gone == DepartedTasks::default() {
+        let departed = known.advance_to(&catalog.borrow_and_update());
+        if departed == DepartedTasks::default() {
             continue;
         }
 
         let assignment = node.assignment();
-        let closed = machine.blocking(move |machine| close_all(machine, &assignment, &gone)).await;
+        let closed =
+            machine.blocking(move |machine| close_all(machine, &assignment, &departed)).await;
         if let Err(error) = closed {
             tracing::warn!("failed to close connections to departed tasks: {error:#}");
         }
@@ -173,16 +179,19 @@ mod tests {
         };
 
         let mut tasks = KnownTasks::default();
-        assert_eq!(tasks.gone(&catalog(5, &[(1, false), (2, false), (3, true)])), gone(&[], &[]));
         assert_eq!(
-            tasks.gone(&catalog(4, &[(3, false)])),
+            tasks.advance_to(&catalog(5, &[(1, false), (2, false), (3, true)])),
+            gone(&[], &[])
+        );
+        assert_eq!(
+            tasks.advance_to(&catalog(4, &[(3, false)])),
             gone(&[], &[]),
             "an older catalog is ignored"
         );
 
-        assert_eq!(tasks.gone(&catalog(6, &[(1, true), (3, false)])), gone(&[1, 2], &[2]));
+        assert_eq!(tasks.advance_to(&catalog(6, &[(1, true), (3, false)])), gone(&[1, 2], &[2]));
         assert_eq!(
-            tasks.gone(&catalog(7, &[(1, true), (3, false)])),
+            tasks.advance_to(&catalog(7, &[(1, true), (3, false)])),
             gone(&[], &[]),
             "a departure is reported only once"
         );

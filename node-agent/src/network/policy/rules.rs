@@ -62,10 +62,6 @@ pub(super) fn rules(
     catalog: &Catalog,
     host: &HostPolicy,
 ) -> FirewallRules {
-    let tasks: Vec<&TaskAssignment> = assignment.owned_and_incoming().collect();
-    let without_egress =
-        tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
-
     // Treat migrating tasks as remote, so that a new connection works on whichever node the task
     // ends up.
     let migrating: BTreeSet<Ipv4Addr> =
@@ -84,13 +80,19 @@ pub(super) fn rules(
         .filter(|(port, _)| !host.reserved_ports.contains(port))
         .collect();
 
-    // Only the backends of published ports have external clients. Without the others, fewer changes
-    // reload the firewall.
+    // The firewall needs to know only those local tasks that have external clients: the backends of
+    // published ports. Leaving out the others means that fewer changes reload it.
     let backends: BTreeSet<Ipv4Addr> =
         published.values().flat_map(|port| &port.ready).copied().collect();
+    let local_backends = local_tasks.intersection(&backends).copied().collect();
+
+    let tasks: Vec<&TaskAssignment> = assignment.owned_and_incoming().collect();
+    let without_egress =
+        tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
+
     FirewallRules {
         published,
-        local_tasks: &local_tasks & &backends,
+        local_tasks: local_backends,
         instances: tasks.iter().map(|task| (task.instance().to_string(), task.ip)).collect(),
         ingress_restricted: ingress_restricted(&tasks, catalog),
         egress_denied: without_egress.collect(),

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use dray_migration::dump::DumpPhases;
 use dray_migration::{FrozenDump, PreparedDump};
 use dray_model::spec::MigrationEngine;
 use parking_lot::Mutex;
@@ -58,6 +57,8 @@ impl FreezeEngine for CriuEngine {
         for container in freeze.candidate.all() {
             container.member.raise_limits(&freeze.source.machine)?;
         }
+
+        // Fault injection for tests.
         if let Some(memory) = &mut self.memory {
             memory.loses_page = freeze.should_lose_page();
         }
@@ -66,15 +67,21 @@ impl FreezeEngine for CriuEngine {
         let excluded =
             self.memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
         let sender = Arc::new(Mutex::new(self.memory));
-        let memory = send_memory(freeze, sender.clone(), scans, self.postcopy_threshold_bytes);
+        let memory = spawn_final_memory_transfer(
+            freeze,
+            sender.clone(),
+            scans,
+            self.postcopy_threshold_bytes,
+        );
 
-        // Dropping the sender lifts the write protection, which is slow, so it lives as long as the
-        // frozen task.
+        // Dropping the sender lifts the write protection, which is slow, so the sender is kept
+        // until the frozen task is killed or thawed. So is CRIU, which holds the processes.
         let mut held = HeldProcesses::new(sender);
         let criu = stopped.dump(&excluded)?;
-        let DumpPhases { freeze: stop, dump, snapshot, memory_excluded } = criu.phases();
+        let phases = criu.phases();
         held.criu = Some(criu);
-        if !excluded.is_empty() && !memory_excluded {
+
+        if !excluded.is_empty() && !phases.memory_excluded {
             tracing::warn!(
                 "CRIU dumped all memory again, which lengthens the freeze; check that the kernel \
                  has CONFIG_FANOTIFY_ACCESS_PERMISSIONS"
@@ -85,11 +92,15 @@ impl FreezeEngine for CriuEngine {
             engine: MigrationEngine::Criu,
             engine_reason: self.reason,
             steps: vec![
-                ("freeze", stop),
-                ("snapshot", snapshot),
-                ("dump", dump.saturating_sub(snapshot)),
+                ("freeze", phases.freeze),
+                ("snapshot", phases.snapshot),
+                ("dump", phases.dump.saturating_sub(phases.snapshot)),
             ],
-            image_bytes: freeze.candidate.all().map(|container| size(&container.spec.images)).sum(),
+            image_bytes: freeze
+                .candidate
+                .all()
+                .map(|container| total_file_bytes(&container.spec.images))
+                .sum(),
             memory,
         };
         Ok((dumped, held))
@@ -102,8 +113,9 @@ impl From<CriuEngine> for Engine {
     }
 }
 
-/// Works while CRIU dumps.
-fn send_memory(
+/// Sends the remaining memory on another thread, while CRIU dumps. The thread returns the size of
+/// the memory that isn't in CRIU's images.
+fn spawn_final_memory_transfer(
     freeze: &Freeze,
     memory: Arc<Mutex<Option<MemorySender>>>,
     scans: Scans,
@@ -121,7 +133,7 @@ fn send_memory(
 }
 
 /// Returns the total size of the files in a directory.
-fn size(dir: &Path) -> u64 {
+fn total_file_bytes(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.metadata().ok()).map(|meta| meta.len()).sum()
 }

@@ -20,13 +20,13 @@ const HANDED_OVER_LOCKS_MAX: usize = 256;
 
 pub(super) struct Stopped {
     threads: Vec<StoppedThreads>,
-    since: Instant,
+    stop_started: Instant,
 }
 
 pub(super) struct Described {
     /// An encoded [`Update::Frozen`].
     state: Vec<u8>,
-    since: Instant,
+    describe_started: Instant,
 }
 
 impl FreezeEngine for Box<PreRestoreEngine> {
@@ -43,9 +43,9 @@ impl FreezeEngine for Box<PreRestoreEngine> {
     }
 
     fn stop(&self, (): ()) -> Result<Stopped> {
-        let since = Instant::now();
+        let stop_started = Instant::now();
         let threads = self.sender.source.freeze().context("failed to stop the task's threads")?;
-        Ok(Stopped { threads, since })
+        Ok(Stopped { threads, stop_started })
     }
 
     fn scan(&mut self, _: &Freeze) -> Result<Self::Scanned> {
@@ -58,15 +58,17 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         stopped: &Stopped,
         scanned: Self::Scanned,
     ) -> Result<Described> {
-        let since = Instant::now();
+        let describe_started = Instant::now();
 
         let state = self.sender.source.describe(&scanned?, &stopped.threads)?;
         let has_few_locks =
             || state.locks().values().all(|locks| locks.len() <= HANDED_OVER_LOCKS_MAX);
         ensure!(!freeze.stream.takes_mounts || has_few_locks(), Error::from(Unsupported::Lock));
-        Ok(Described { state: Update::Frozen(state).encode()?, since })
+        Ok(Described { state: Update::Frozen(state).encode()?, describe_started })
     }
 
+    /// Starts sending the frozen task's description and its last dirty pages. Unlike CRIU,
+    /// pre-restore has nothing else to dump.
     fn dump(
         self,
         freeze: &Freeze,
@@ -74,14 +76,16 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         described: Described,
     ) -> Result<(DumpedProcesses, HeldProcesses)> {
         let steps = vec![
-            ("freeze", described.since - stopped.since),
-            ("describe", described.since.elapsed()),
+            ("freeze", described.describe_started - stopped.stop_started),
+            ("describe", described.describe_started.elapsed()),
         ];
 
         let sender = Arc::new(Mutex::new(self.sender));
         // Dropping the sender lifts the write protection, which is slow, so it lives as long as the
         // frozen task.
         let held = HeldProcesses::new(sender.clone());
+
+        // Fault injection for tests.
         let loses_page = freeze.should_lose_page();
         let memory = spawn_blocking(move || {
             let mut sender = sender.lock();
@@ -94,17 +98,17 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         for container in freeze.candidate.all().filter(|container| container.spec.checksums) {
             verify::record(&container.spec)?;
         }
-        Ok((
-            DumpedProcesses {
-                engine: MigrationEngine::PreRestore,
-                engine_reason: String::new(),
-                steps,
-                // A pre-restore writes no CRIU images.
-                image_bytes: 0,
-                memory,
-            },
-            held,
-        ))
+
+        let dumped = DumpedProcesses {
+            engine: MigrationEngine::PreRestore,
+            // Only a fallback to CRIU has a reason.
+            engine_reason: String::new(),
+            steps,
+            // A pre-restore writes no CRIU images.
+            image_bytes: 0,
+            memory,
+        };
+        Ok((dumped, held))
     }
 }
 

@@ -53,7 +53,7 @@ pub(in crate::send) struct FreezeAttempt {
     pub(in crate::send) ip: Ipv4Addr,
     /// How long before the freeze to start buffering incoming packets, so that the container can
     /// accept all pending connections.
-    pub(in crate::send) settle: Duration,
+    pub(in crate::send) settle_time: Duration,
     /// Whether to thaw the container and retry the freeze if a socket has an unread UDP datagram.
     pub(in crate::send) wait_for_datagrams: bool,
     /// Whether to retry the freeze if a socket that the task has closed still has unsent data. CRIU
@@ -171,37 +171,37 @@ impl Freeze {
         let packets = self.packet_buffer().map_err(|cause| TaskState::Running.because(cause))?;
         let prepared = match self.prepare::<E>(&packets) {
             Ok(prepared) => prepared,
-            Err(cause) => return Err(self.keep_running(packets, cause)),
+            Err(cause) => return Err(self.undo_and_fail(packets, cause)),
         };
 
         let stopped = match Self::stop(&engine, prepared) {
             Ok(stopped) => stopped,
-            Err(cause) => return Err(self.keep_running(packets, cause)),
+            Err(cause) => return Err(self.undo_and_fail(packets, cause)),
         };
         progress.send_replace(Stage::Stopped);
 
         // Start freezing the volumes now, unless the engine still has to write to them. That mostly
         // waits for the disk and for RCU, and takes about as long as the next two steps.
-        let volumes = if E::WRITES_TO_VOLUMES { None } else { trees.begin_freezing_volumes() };
+        let freezing_volumes =
+            if E::WRITES_TO_VOLUMES { None } else { trees.begin_freezing_volumes() };
 
         let (sockets, scanned) = match self.isolate(&packets, &mut engine) {
             Ok(isolated) => isolated,
             Err(cause) => return Err(TaskState::Frozen(Some(packets)).because(cause)),
         };
 
-        let checked = match self
-            .check(&sockets)
-            .and_then(|()| engine.check(self, &stopped.engine, scanned))
-        {
+        let checked =
+            self.check(&sockets).and_then(|()| engine.check(self, &stopped.engine, scanned));
+        let checked = match checked {
             Ok(checked) => checked,
             Err(cause) => {
                 let remaining = RemainingState { engine: engine.into(), trees };
                 return Err(TaskState::Retryable(packets, Box::new(remaining)).because(cause));
             }
         };
-
         progress.send_replace(Stage::Checked);
-        match self.dump(engine, trees, volumes, stopped, checked) {
+
+        match self.dump(engine, trees, freezing_volumes, stopped, checked) {
             Ok((dumped, frozen)) => {
                 Ok((dumped, FrozenContainer { packets: Some(packets), ..frozen }))
             }
@@ -213,43 +213,59 @@ impl Freeze {
     #[instrument(level = "debug", skip_all)]
     fn prepare<E: FreezeEngine>(&self, packets: &IncomingBuffer) -> Result<Prepared<E>> {
         let MigrationSource { machine, node, .. } = &self.source;
+
         // The target's preparation and a quick search for blockers run beside the engine's start.
         let target_ready = tokio::spawn(self.stream.clone().announce_freeze());
         let priority = FreezePriority::new(machine, node, self.id());
-        let needs_inspection = self.attempt.needs_inspection;
-        let candidate = self.candidate.clone();
-        let seems_migratable =
-            spawn_blocking(move || !needs_inspection || candidate.seems_migratable());
+        let quick_search = self.spawn_blocker_search();
 
         for part in self.candidate.all() {
             // From here on, a lease renewal doesn't thaw the container.
             part.container.hold()?;
         }
         let engine = E::prepare(self)?;
+
         block_on(target_ready)?.context("the target failed to prepare for the freeze")?;
-        let seems_migratable = block_on(seems_migratable)?;
+        let seems_migratable = block_on(quick_search)?;
         self.ensure_not_canceled()?;
 
-        // A task that is throttled by a CPU quota would take longer to freeze.
-        self.throttle.lift()?;
-        // The limits are saved only now that the throttle is lifted, so that it isn't restored
-        // later.
-        for container in self.candidate.all() {
-            container.member.save_limits(machine)?;
-        }
-        // A previous attempt may have restored the I/O limits.
-        lift_io_limits(machine, self.id());
+        self.lift_cpu_and_io_limits()?;
         // The quick search may have seen something transient, so only a second one can fail.
         if !seems_migratable {
             self.candidate.check_again()?;
         }
 
         // Hold back new packets for a moment, so that the task accepts its pending connections.
-        if !self.attempt.settle.is_zero() {
+        if !self.attempt.settle_time.is_zero() {
             block_on(machine.network()?.start_buffering_incoming(packets))?;
-            thread::sleep(self.attempt.settle);
+            thread::sleep(self.attempt.settle_time);
         }
         Ok(Prepared { engine, priority })
+    }
+
+    /// Searches for blockers on another thread, if the attempt needs that. The thread returns
+    /// whether the task seems migratable.
+    fn spawn_blocker_search(&self) -> JoinHandle<bool> {
+        let needs_inspection = self.attempt.needs_inspection;
+        let candidate = self.candidate.clone();
+        spawn_blocking(move || !needs_inspection || candidate.seems_migratable())
+    }
+
+    /// Lifts pre-copy's CPU throttle and the I/O limits, which would lengthen the freeze, and saves
+    /// the containers' regular limits.
+    fn lift_cpu_and_io_limits(&self) -> Result<()> {
+        let machine = &self.source.machine;
+        self.throttle.lift()?;
+
+        // The limits are saved only now that the throttle is lifted, so that it isn't restored
+        // later.
+        for container in self.candidate.all() {
+            container.member.save_limits(machine)?;
+        }
+
+        // A previous attempt may have restored the I/O limits.
+        lift_io_limits(machine, self.id());
+        Ok(())
     }
 
     #[instrument(level = "debug", skip_all)]
@@ -310,12 +326,13 @@ impl Freeze {
 
         let sent_before = trees.sent_bytes();
         let (dump_end_sender, dump_ended) = mpsc::channel();
-        let trees = spawn_blocking(move || trees.finish(volumes, &dump_ended));
+        let sending_files = spawn_blocking(move || trees.finish(volumes, &dump_ended));
         let flows = external_flows(&self.source, &self.candidate);
 
         let result = engine.dump(self, stopped.engine, checked);
-        // The thread that sends the files waits for this, even if the dump has failed.
-        let _has_stopped_waiting = dump_end_sender.send(());
+        // The thread that sends the files waits for the end of the dump, even of a failed one. The
+        // send fails only if that thread has already ended.
+        let _ = dump_end_sender.send(());
         let (processes, held) = result?;
 
         let cost = FreezeCost {
@@ -329,14 +346,18 @@ impl Freeze {
             cost: Some(cost),
             ..FrozenContainer::default()
         };
-        Ok((
-            CompletedDump { processes, frozen_us: stopped.frozen_us, sent_before, trees, flows },
-            frozen,
-        ))
+        let dumped = CompletedDump {
+            processes,
+            frozen_us: stopped.frozen_us,
+            sent_before,
+            trees: sending_files,
+            flows,
+        };
+        Ok((dumped, frozen))
     }
 
     /// Ends an attempt that has failed before the task was stopped.
-    fn keep_running(&self, packets: IncomingBuffer, cause: anyhow::Error) -> FreezeFailure {
+    fn undo_and_fail(&self, packets: IncomingBuffer, cause: anyhow::Error) -> FreezeFailure {
         if let Err(error) = self.undo(packets) {
             tracing::warn!("failed to resume container: {error:#}");
         }
@@ -350,7 +371,7 @@ impl Freeze {
             self.candidate.all().rev().map(|one| one.container.resume().map(drop)).collect();
         resumed.into_iter().collect::<Result<(), _>>()?;
 
-        if !self.attempt.settle.is_zero() {
+        if !self.attempt.settle_time.is_zero() {
             let network = self.source.machine.network()?;
             let name = self.candidate.container.instance().as_str();
             block_on(network.unblock_ingress(name, self.attempt.ip))?;

@@ -44,19 +44,22 @@ pub(super) async fn attach(
     let mut assignment = agent.node.watch_assignment();
     tokio::spawn(async move {
         respond(&responses, ResponseMessage::Attached(attached)).await;
-        let feeding = input.map(|input| tokio::spawn(feed(requests, input, attached)));
-        let code = tokio::select! {
+        let input_task = input.map(|input| tokio::spawn(forward_input(requests, input, attached)));
+        let exit_code = tokio::select! {
             // Cancel-safe: every arm ends the session, so the others' progress doesn't matter.
-            code = pump(&output, &responses) => code,
+            code = forward_output(&output, &responses) => code,
             _ = assignment.wait_for(|now| chosen.has_left(now)) => None,
             () = responses.closed() => None,
         };
 
-        feeding.inspect(|feeding| feeding.abort());
+        if let Some(input_task) = input_task {
+            input_task.abort();
+        }
+
         // A migration kills the container on the source. Don't report that as the application's
         // exit.
         let has_left = chosen.has_left(&assignment.borrow());
-        let final_response = match code {
+        let final_response = match exit_code {
             _ if has_left => Err(Status::aborted("task is no longer on this node")),
             Some(code) => Ok(AttachResponse { message: Some(ResponseMessage::ExitCode(code)) }),
             None => Err(chosen.precondition_error("is no longer running")),
@@ -74,7 +77,7 @@ async fn respond(responses: &ResponseSender<AttachResponse>, message: ResponseMe
 
 /// Forwards the container's output to the attached client until the container exits. Returns the
 /// exit code, or `None` if the container's shim (its parent process) has died.
-async fn pump(
+async fn forward_output(
     output: &AsyncFd<OwnedFd>,
     responses: &ResponseSender<AttachResponse>,
 ) -> Option<i32> {
@@ -94,7 +97,7 @@ async fn pump(
 }
 
 /// Forwards the client's input until the stream ends or the container's terminal is closed.
-async fn feed(
+async fn forward_input(
     mut requests: Streaming<AttachRequest>,
     input: AsyncFd<OwnedFd>,
     attached: Attached,

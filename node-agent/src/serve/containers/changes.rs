@@ -29,7 +29,7 @@ pub(super) async fn diff(
     wanted: &ListFileChangesRequest,
 ) -> Result<Vec<ListFileChangesResponse>, Status> {
     let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
-    let changes = read(agent, &chosen, |_, written| Ok(written.changes()?)).await?;
+    let changes = read_writable_layer(agent, &chosen, |_, written| Ok(written.changes()?)).await?;
     let changes = changes.into_iter().map(|(path, change)| {
         let kind = match change {
             ChangeKind::Added => FileChange::Added,
@@ -55,16 +55,15 @@ pub(super) async fn commit(
         comment: request.message,
     };
 
-    let layer = read(agent, &chosen, pack).await?;
+    let layer = read_writable_layer(agent, &chosen, pack).await?;
     let node_images = agent.images.clone();
     let created = agent.machine.blocking(move |machine| {
         let base = chosen.task.image.context("image not found in the cluster")?;
         let base = machine.images.image(&base.digest.parse()?)?;
         let created = machine.images.commit(&base, layer, &options)?;
         // Protect the image from removal until the scheduler has assigned it to this node.
-        node_images
-            .pending_imports
-            .insert(created.reference.pinned(&created.image.manifest).to_string());
+        let pinned = created.reference.pinned(&created.image.manifest);
+        node_images.pending_imports.insert(pinned.to_string());
         Ok(created)
     });
     let created = created.await.map_err(rpc::internal)?;
@@ -85,7 +84,7 @@ fn new_name(text: &str) -> Result<ImageReference, Status> {
 
 /// Reads a container's writable layer. Fails if the container exited or migrated meanwhile, because
 /// files could be missing.
-async fn read<T: Send + 'static>(
+async fn read_writable_layer<T: Send + 'static>(
     agent: &AgentService,
     chosen: &SelectedContainer,
     read: fn(&Machine, &WritableLayer) -> Result<T>,
@@ -96,11 +95,11 @@ async fn read<T: Send + 'static>(
         .machine
         .blocking(move |machine| read(machine, &machine.runtime.writable_layer(&name)?))
         .await;
-    let is_same = chosen
-        .started(agent)
-        .await
-        .is_ok_and(|now| (now.shim, now.phase) == (before.shim, before.phase));
-    if !is_same || chosen.has_left(&agent.node.assignment()) {
+
+    let after = chosen.started(agent).await;
+    let is_same_run =
+        after.is_ok_and(|after| after.shim == before.shim && after.phase == before.phase);
+    if !is_same_run || chosen.has_left(&agent.node.assignment()) {
         return Err(chosen
             .precondition_error("exited or migrated while its files were being read; try again"));
     }

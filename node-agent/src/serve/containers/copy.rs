@@ -50,12 +50,15 @@ pub(super) async fn copy_out(
     let agent = agent.clone();
 
     tokio::spawn(async move {
-        let copy =
-            async { Ok(tokio::try_join!(pump(stdout, &responses), helper.wait_with_output())?.1) };
+        let copy = async {
+            let ((), exit) =
+                tokio::try_join!(forward_archive(stdout, &responses), helper.wait_with_output())?;
+            Ok(exit)
+        };
         let warnings = tokio::select! {
             // Cancel-safe: the client has disconnected.
             () = responses.closed() => return,
-            warnings = finish(&agent, &chosen, copy) => warnings,
+            warnings = wait_for_helper(&agent, &chosen, copy) => warnings,
         };
         let done = |warnings| CopyOutResponse {
             message: Some(ResponseMessage::Done(CopyDone { warnings })),
@@ -83,7 +86,9 @@ pub(super) async fn copy_in(
     let stdin =
         helper.stdin.take().ok_or_else(|| Status::internal("copy helper has no stdin pipe"))?;
     let _feeding = AbortOnDropHandle::new(tokio::spawn(feed(upload, stdin)));
-    Ok(CopyInResponse { warnings: finish(agent, &chosen, helper.wait_with_output()).await? })
+    Ok(CopyInResponse {
+        warnings: wait_for_helper(agent, &chosen, helper.wait_with_output()).await?,
+    })
 }
 
 async fn start_helper(
@@ -100,7 +105,7 @@ async fn start_helper(
 
 /// Waits for the helper's exit, and returns its warnings. Fails as soon as the task starts
 /// migrating.
-async fn finish(
+async fn wait_for_helper(
     agent: &AgentService,
     chosen: &SelectedContainer,
     exit: impl Future<Output = std::io::Result<Output>>,
@@ -115,10 +120,15 @@ async fn finish(
         output = exit => output?,
     };
 
-    match String::from_utf8_lossy(&output.stderr).trim() {
-        warnings if output.status.success() => Ok(warnings.lines().map(Into::into).collect()),
-        "" => Err(Status::internal(format!("copy helper failed with {}", output.status))),
-        reason => Err(Status::failed_precondition(reason)),
+    // The helper's stderr has warnings if it has succeeded, and otherwise the reason.
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = stderr.trim();
+    if output.status.success() {
+        Ok(stderr.lines().map(Into::into).collect())
+    } else if stderr.is_empty() {
+        Err(Status::internal(format!("copy helper failed with {}", output.status)))
+    } else {
+        Err(Status::failed_precondition(stderr))
     }
 }
 
@@ -140,7 +150,7 @@ async fn feed(mut upload: Streaming<CopyInRequest>, mut stdin: ChildStdin) -> st
     Ok(())
 }
 
-async fn pump(
+async fn forward_archive(
     stdout: ChildStdout,
     responses: &ResponseSender<CopyOutResponse>,
 ) -> std::io::Result<()> {

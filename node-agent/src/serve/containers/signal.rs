@@ -56,13 +56,19 @@ pub(super) async fn signal(
     }
 
     // A retry must succeed even if its first attempt has ended the container, so an error in
-    // `container` is left to `send`. Nothing may be awaited between remembering a request and
-    // starting to send it, because the call can be canceled.
-    if agent.sent_signals.insert(request) {
-        let sent = send(agent, container, number).await;
-        sent.inspect_err(|_| agent.sent_signals.remove(request))?;
+    // `container` counts only for a new request.
+    let is_new = agent.sent_signals.insert(request);
+    if !is_new {
+        return Ok(SignalResponse {});
     }
 
+    // Nothing may be awaited between remembering a request and starting to send it, because the
+    // call can be canceled.
+    if let Err(status) = send(agent, container, number).await {
+        // Let a retry try again.
+        agent.sent_signals.remove(request);
+        return Err(status);
+    }
     Ok(SignalResponse {})
 }
 

@@ -121,10 +121,10 @@ pub(super) fn write_section(out: &mut impl Write, kind: SectionKind, content: &[
 pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, Vec<u8>)>> {
     let mut head = [0; 9];
     // The first byte is read alone, to tell the end of the file from a truncated section.
-    match from.read(&mut head[..1])? {
-        0 => return Ok(None),
-        _ => from.read_exact(&mut head[1..]).context("checkpoint file is truncated")?,
+    if from.read(&mut head[..1])? == 0 {
+        return Ok(None);
     }
+    from.read_exact(&mut head[1..]).context("checkpoint file is truncated")?;
 
     let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = head;
     let kind = SectionKind::from_number(kind)?;

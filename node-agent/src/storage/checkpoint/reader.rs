@@ -60,19 +60,21 @@ impl ChainFile {
     fn scan(path: &Path) -> Result<ChainFile> {
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
         read_preamble(&mut file)?;
+
         let mut header = None;
         let mut trailer = None;
         let mut sections = Vec::new();
         let mut blocks = 0_u32;
         let mut recipes = Vec::new();
-
         let mut indexes = Vec::new();
+
         loop {
             let offset = file.stream_position()?;
             let Some((kind, content)) = read_section(&mut file)? else { break };
             ensure!(trailer.is_none(), "unexpected data after the checkpoint file's trailer");
+            let is_first = header.is_none();
             ensure!(
-                header.is_some() == (kind != SectionKind::Header),
+                is_first == (kind == SectionKind::Header),
                 "checkpoint header must be the first section and appear only once"
             );
 
@@ -82,7 +84,8 @@ impl ChainFile {
                     // Blocks are numbered across sections, so the count so far is the number of
                     // this section's first block.
                     sections.push((offset, blocks));
-                    let count = u32::try_from(block_lengths(&content)?.0.len())?;
+                    let (lengths, _) = block_lengths(&content)?;
+                    let count = u32::try_from(lengths.len())?;
                     blocks =
                         blocks.checked_add(count).context("checkpoint file has too many blocks")?;
                 }
@@ -168,11 +171,12 @@ impl CheckpointChain {
     /// reuse.
     pub(super) fn index(&mut self) -> Result<Vec<(BlockHash, BlockLocation)>> {
         let mut entries = Vec::new();
-        // `files[0]` is the checkpoint itself. Its bases follow, in the order of their `depth`.
-        for offset in self.files[0].indexes.clone() {
-            let content = self.files[0].section(offset, SectionKind::Index)?;
+        // The checkpoint's own file is first. Its bases follow, in the order of their `depth`.
+        let own_file = &mut self.files[0];
+        for offset in own_file.indexes.clone() {
+            let content = own_file.section(offset, SectionKind::Index)?;
             let index = CheckpointIndex::decode(&*decompress(&content, SECTION_MAX)?)?;
-            let (hashes, leftover) = index.hashes.as_chunks::<16>();
+            let (hashes, leftover) = index.hashes.as_chunks::<{ size_of::<BlockHash>() }>();
             let count: u64 = index.blocks.iter().map(|run| u64::from(run.count)).sum();
             ensure!(
                 leftover.is_empty() && hashes.len() as u64 == count,
@@ -259,14 +263,17 @@ impl CheckpointChain {
 
         let content = self.files[depth].section(offset, SectionKind::Blocks)?;
         let (lengths, data_offset) = block_lengths(&content)?;
+        // Each block starts where the one before it ends.
+        let mut end = 0;
         let mut starts = vec![0];
         for length in lengths {
-            starts.push(starts.last().copied().unwrap_or(0) + length as usize);
+            end += length as usize;
+            starts.push(end);
         }
 
         let bytes = Bytes::from(decompress(&content[data_offset..], BLOCKS_MAX)?);
         ensure!(
-            starts.last() == Some(&bytes.len()),
+            end == bytes.len(),
             "checkpoint block lengths do not match the size of the decompressed section"
         );
 

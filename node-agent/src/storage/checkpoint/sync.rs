@@ -33,7 +33,7 @@ pub(crate) async fn sync_store(checkpoints: Checkpoints) {
         // Remove files only on an assignment from a leader. Generation 0 is the persisted
         // assignment, which may be stale.
         if assigned.generation > 0 {
-            needs_retry |= !remove_unassigned(&checkpoints, &assigned.checkpoints).await;
+            needs_retry = remove_unassigned(&checkpoints, &assigned.checkpoints).await;
         }
 
         for wanted in assigned.checkpoints.values() {
@@ -69,7 +69,7 @@ pub(crate) async fn refresh(checkpoints: &Checkpoints) {
     }
 }
 
-/// Removes unassigned checkpoint files, except for recent imports. Returns `false` if a retry is
+/// Removes unassigned checkpoint files, except for recent imports. Returns whether a retry is
 /// needed: a removal failed, or an import that was spared may yet expire without being assigned.
 async fn remove_unassigned(
     checkpoints: &Checkpoints,
@@ -77,21 +77,24 @@ async fn remove_unassigned(
 ) -> bool {
     checkpoints.expected.prune(|name| assigned.contains_key(name));
     let pending_imports = checkpoints.expected.all();
+    let has_pending_imports = !pending_imports.is_empty();
+
     let mut unassigned: Vec<CheckpointName> =
         checkpoints.digests.borrow().keys().cloned().collect();
     unassigned.retain(|name| !assigned.contains_key(name) && !pending_imports.contains(name));
     if unassigned.is_empty() {
-        return pending_imports.is_empty();
+        return has_pending_imports;
     }
 
     let removed = checkpoints.blocking(move |store| {
-        unassigned.iter().try_for_each(|name| {
+        for name in &unassigned {
             tracing::info!(
                 checkpoint = %name,
                 "removing checkpoint that is not assigned to this node"
             );
-            store.remove(name)
-        })
+            store.remove(name)?;
+        }
+        Ok(())
     });
     let removed = removed.await;
     if let Err(error) = &removed {
@@ -99,7 +102,7 @@ async fn remove_unassigned(
     }
 
     refresh(checkpoints).await;
-    removed.is_ok() && pending_imports.is_empty()
+    removed.is_err() || has_pending_imports
 }
 
 /// Returns the paths of a checkpoint's file and of all its bases, newest first. Fetches any that

@@ -33,7 +33,7 @@ pub struct CheckpointWriter {
     index: BlockIndex,
     lengths: Vec<u32>,
     blocks: Vec<u8>,
-    next: u32,
+    next_block: u32,
     recipe: Vec<u8>,
     content_bytes: u64,
 }
@@ -64,7 +64,7 @@ impl CheckpointWriter {
             index,
             lengths: Vec::new(),
             blocks: Vec::new(),
-            next: 0,
+            next_block: 0,
             recipe: Vec::new(),
             content_bytes: 0,
         })
@@ -81,10 +81,10 @@ impl CheckpointWriter {
         // message goes into the *recipe*, the list from which a reader rebuilds the stream.
         let blocks = match request.message.as_mut() {
             Some(Message::Pages(pages)) => {
-                self.content(ContentType::Memory, pages.coding, &mut pages.data)?
+                self.store_payload(ContentType::Memory, pages.coding, &mut pages.data)?
             }
             Some(Message::Chunk(chunk)) => {
-                self.content(ContentType::Archive, chunk.coding, &mut chunk.data)?
+                self.store_payload(ContentType::Archive, chunk.coding, &mut chunk.data)?
             }
             Some(
                 Message::Start(_)
@@ -104,10 +104,13 @@ impl CheckpointWriter {
         let entry = CheckpointEntry { request: Some(request), blocks: encode_runs(blocks) };
         entry.encode_length_delimited(&mut self.recipe)?;
 
-        if self.recipe.len() >= RECIPE_BYTES { self.flush_recipe() } else { Ok(()) }
+        if self.recipe.len() >= RECIPE_BYTES {
+            self.flush_recipe()?;
+        }
+        Ok(())
     }
 
-    fn content(
+    fn store_payload(
         &mut self,
         content: ContentType,
         coding: i32,
@@ -119,20 +122,24 @@ impl CheckpointWriter {
         );
         let data = std::mem::take(data);
         self.content_bytes += data.len() as u64;
-        split_blocks(content, &data).into_iter().map(|block| self.block(block)).collect()
+        split_blocks(content, &data)
+            .into_iter()
+            .map(|block| self.find_or_add_block(block))
+            .collect()
     }
 
     /// Returns the location of a block with this content. Stores the block only if neither this
     /// file nor its bases have one.
-    fn block(&mut self, block: &[u8]) -> Result<BlockLocation> {
+    fn find_or_add_block(&mut self, block: &[u8]) -> Result<BlockLocation> {
         let hash = hash(block);
         if let Some(location) = self.index.find(&hash) {
             return Ok(location);
         }
 
         // Depth 0 is this file, as opposed to one of its bases.
-        let location = BlockLocation { depth: 0, number: self.next };
-        self.next = self.next.checked_add(1).context("checkpoint has too many blocks")?;
+        let location = BlockLocation { depth: 0, number: self.next_block };
+        self.next_block =
+            self.next_block.checked_add(1).context("checkpoint has too many blocks")?;
         self.index.add(hash, location);
         self.lengths.push(u32::try_from(block.len())?);
         self.blocks.extend_from_slice(block);

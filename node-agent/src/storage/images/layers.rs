@@ -91,7 +91,8 @@ impl ImageFetch<'_> {
         self.check_free_space(bytes)?;
         self.progress.reset(bytes);
 
-        let fetches: Vec<_> = missing.into_iter().map(|layer| self.layer(&ingest, layer)).collect();
+        let fetches: Vec<_> =
+            missing.into_iter().map(|layer| self.fetch_layer(&ingest, layer)).collect();
         let fetched = stream::iter(fetches).buffer_unordered(MAX_PARALLEL_LAYERS);
         fetched.try_collect::<()>().await.map_err(explain_full_disk)?;
 
@@ -124,7 +125,7 @@ impl ImageFetch<'_> {
 
         // Unpacking needs space in addition to the blobs. Image metadata doesn't record a layer's
         // unpacked size, so use the blob size as a lower bound.
-        let needed = blob_bytes.saturating_mul(1 + u64::from(self.unpack));
+        let needed = if self.unpack { blob_bytes.saturating_mul(2) } else { blob_bytes };
         let free = free.saturating_sub(reserve.bytes);
         ensure!(
             needed <= free,
@@ -140,7 +141,7 @@ impl ImageFetch<'_> {
 
     /// Downloads one layer, trying the origins in order. If all of them fail, returns the last
     /// one's error.
-    async fn layer(&self, ingest: &Arc<ImageIngest>, layer: &Layer) -> Result<()> {
+    async fn fetch_layer(&self, ingest: &Arc<ImageIngest>, layer: &Layer) -> Result<()> {
         let store = ingest.clone();
         let blob = layer.blob.clone();
         // This waits for any other download of the same layer, and gives `None` if the store has
@@ -150,36 +151,36 @@ impl ImageFetch<'_> {
             return Ok(());
         };
 
-        let mut failure = anyhow!("no node or registry has layer {}", layer.blob.digest);
+        let mut last_failure = anyhow!("no node or registry has layer {}", layer.blob.digest);
         for origin in self.origins {
             let what = format!("layer {} from {}", layer.blob.digest.short(), origin.name());
-            let mut attempt = self.attempt(ingest, layer, origin).await;
+            let mut attempt = self.fetch_from(ingest, layer, origin).await;
             if let Err(LayerError::Corrupt(error)) = &attempt {
                 self.progress.note(format!("{what}: {error}; discarding it and retrying once"));
-                attempt = self.attempt(ingest, layer, origin).await;
+                attempt = self.fetch_from(ingest, layer, origin).await;
             }
 
-            failure = match attempt {
+            match attempt {
                 Ok(()) => return Ok(()),
                 Err(LayerError::Fatal(error)) => return Err(error.context(what)),
                 Err(LayerError::Unavailable(error)) => {
-                    error.context(format!("layer {}", layer.blob.digest.short()))
+                    last_failure = error.context(format!("layer {}", layer.blob.digest.short()));
                 }
                 Err(LayerError::Corrupt(error)) => {
-                    anyhow!(
+                    last_failure = anyhow!(
                         "{what} failed verification twice: {error}; the layer is corrupt or was \
                          tampered with, so push it there again"
-                    )
+                    );
                 }
-            };
+            }
         }
 
-        Err(failure)
+        Err(last_failure)
     }
 
     /// Streams a layer from `origin` to a blocking thread that stores it. On cancellation, the
     /// thread sees a truncated layer and deletes what it has written.
-    async fn attempt(
+    async fn fetch_from(
         &self,
         ingest: &Arc<ImageIngest>,
         layer: &Layer,

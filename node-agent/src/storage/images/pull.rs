@@ -28,6 +28,13 @@ struct PullSpec {
     suggests_tags: bool,
 }
 
+/// An image's metadata, and the position in the request of the repository that has it.
+struct ResolvedImage {
+    repository_index: usize,
+    image: Image,
+    documents: ImageDocuments,
+}
+
 /// Pulls and unpacks a container image.
 pub(crate) async fn pull(
     images: &Images,
@@ -39,47 +46,52 @@ pub(crate) async fn pull(
         |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.for_pull(&source.name)));
     let repositories =
         request.repositories.iter().map(open_for_pull).collect::<Result<Vec<_>>>()?;
-    let (resolved_index, (image, documents)) =
+    let ResolvedImage { repository_index, image, documents } =
         resolve_first(&repositories, &wanted, progress).await?;
-    // Layers come from other nodes if possible. The repositories before `resolved_index` are
+
+    // Layers come from other nodes if possible. The repositories before `repository_index` are
     // mirrors that have just failed, so they are left out.
-    let peers = request
-        .peers
-        .iter()
-        .map(|address| Peer::new(&images.machine, address).map(LayerOrigin::Node));
-    let mut origins = peers.collect::<Result<Vec<_>>>()?;
-    origins.extend(repositories.into_iter().skip(resolved_index).map(LayerOrigin::Registry));
-    let reference = wanted.reference;
+    let mut origins = Vec::new();
+    for address in &request.peers {
+        origins.push(LayerOrigin::Node(Peer::new(&images.machine, address)?));
+    }
+    origins.extend(repositories.into_iter().skip(repository_index).map(LayerOrigin::Registry));
+
     // However the pull ends, the files that no image references are collected afterward.
     let _gc_guard = GcGuard(images.pull_ended.clone());
-    ImageFetch { machine: &images.machine, origins: &origins, progress, unpack: true }
-        .run(&reference, &image, documents)
-        .await?;
-    // Protect the image from removal until the scheduler has assigned it to this node. An image
-    // that is pulled by digest is assigned only once a workload uses it.
-    let pinned = reference.pinned(&image.manifest).to_string();
-    match reference.digest() {
-        Some(_) => images.pending_imports.insert_with_timeout(pinned, UNUSED_DIGEST_TIMEOUT),
-        None => images.pending_imports.insert(pinned),
-    }
+    let reference = wanted.reference;
+    let fetch = ImageFetch { machine: &images.machine, origins: &origins, progress, unpack: true };
+    fetch.run(&reference, &image, documents).await?;
+
+    protect_until_assigned(images, &reference, &image);
     refresh(images).await;
     tracing::info!(image = %reference, digest = %image.manifest, "pulled image");
-
-    let mut unpacked_bytes = 0;
-    for layer in &image.layers {
-        unpacked_bytes += images
-            .machine
-            .images
-            .unpacked_bytes(&layer.diff_id)
-            .context("failed to measure a layer")?;
-    }
 
     Ok(wire::StoredImage {
         reference: reference.to_string(),
         digest: image.manifest.to_string(),
         size_bytes: image.size_bytes(),
-        unpacked_bytes,
+        unpacked_bytes: unpacked_bytes(images, &image)?,
     })
+}
+
+/// Protects a pulled image from removal until the scheduler has assigned it to this node.
+fn protect_until_assigned(images: &Images, reference: &ImageReference, image: &Image) {
+    let pinned = reference.pinned(&image.manifest).to_string();
+    match reference.digest() {
+        // An image that is pulled by digest is assigned only once a workload uses it.
+        Some(_) => images.pending_imports.insert_with_timeout(pinned, UNUSED_DIGEST_TIMEOUT),
+        None => images.pending_imports.insert(pinned),
+    }
+}
+
+fn unpacked_bytes(images: &Images, image: &Image) -> Result<u64> {
+    let store = &images.machine.images;
+    let mut bytes = 0;
+    for layer in &image.layers {
+        bytes += store.unpacked_bytes(&layer.diff_id).context("failed to measure a layer")?;
+    }
+    Ok(bytes)
 }
 
 impl PullSpec {
@@ -110,21 +122,25 @@ impl PullSpec {
     }
 }
 
-/// Tries the mirrors, then the registry. Returns the index of the first repository that has the
-/// image, and the image's metadata.
+/// Tries the mirrors, then the registry. Stops at the first that has the image.
 async fn resolve_first(
     repositories: &[Arc<Repository>],
     wanted: &PullSpec,
     progress: &ProgressTracker,
-) -> Result<(usize, (Image, ImageDocuments))> {
+) -> Result<ResolvedImage> {
     let (own, mirrors) = repositories.split_last().context("the request names no registry")?;
-    for (index, mirror) in mirrors.iter().enumerate() {
+    for (repository_index, mirror) in mirrors.iter().enumerate() {
         match resolve(mirror, wanted).await {
-            Ok(resolved) => return Ok((index, resolved)),
+            Ok((image, documents)) => {
+                return Ok(ResolvedImage { repository_index, image, documents });
+            }
             Err(error) => progress.note(format!("skipping mirror {}: {error:#}", mirror.host())),
         }
     }
-    Ok((mirrors.len(), resolve(own, wanted).await.map_err(|error| with_hint(own.host(), error))?))
+
+    let (image, documents) =
+        resolve(own, wanted).await.map_err(|error| with_hint(own.host(), error))?;
+    Ok(ResolvedImage { repository_index: mirrors.len(), image, documents })
 }
 
 /// Fetches and verifies the image's manifest and config. A missing required signature fails here,
@@ -151,7 +167,9 @@ async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, I
         documents.add(referenced.bytes);
     }
 
-    Ok((documents.image(wanted.reference.digest().unwrap_or(&for_platform.digest))?, documents))
+    let digest = wanted.reference.digest().unwrap_or(&for_platform.digest);
+    let image = documents.image(digest)?;
+    Ok((image, documents))
 }
 
 /// Fetches the manifest or index for a reference. If the tag is not found, the error may suggest
@@ -164,10 +182,12 @@ async fn fetch_manifest(repository: &Repository, wanted: &PullSpec) -> Result<Fe
 
     let tag = reference.tag().unwrap_or_default();
     let reply = match repository.manifest(tag).await {
+        Ok(manifest) => return Ok(manifest),
         Err(RegistryError::NotFound(reply)) if wanted.suggests_tags => reply,
-        fetched => return Ok(fetched?),
+        Err(error) => return Err(error.into()),
     };
 
+    // The tag doesn't exist. Suggest others, if the registry lists them in time.
     Err(match tokio::time::timeout(TAG_SUGGESTION_TIMEOUT, repository.tags()).await {
         Ok(Ok(tags)) if !tags.is_empty() => {
             anyhow!(

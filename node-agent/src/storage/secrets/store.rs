@@ -94,8 +94,11 @@ impl SecretStore {
             let path = tmpfs.join(format!("{instance}/{}/{number}", container.name));
             let writer = Writer { file, content: &contents[&file.source], root_id: *root_id };
             writer.write(&path).with_context(|| format!("failed to write {}", file.path))?;
+
             // The runtime doesn't follow symlinks, and `run_dir` may contain one.
-            mounts.push(bind_shared(&path.canonicalize()?, file.path.as_ref(), true));
+            let source = path.canonicalize()?;
+            let read_only = true;
+            mounts.push(bind_shared(&source, file.path.as_ref(), read_only));
         }
 
         let variables = variables(container, contents)?;

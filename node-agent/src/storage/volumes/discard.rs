@@ -14,6 +14,13 @@ use crate::machine::Machine;
 /// Delay before retrying a failed volume deletion.
 const DISCARD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The outcome of one pass over the discarded volumes.
+#[derive(Default)]
+struct Deletions {
+    gone: BTreeSet<VolumeDir>,
+    has_failures: bool,
+}
+
 /// Deletes the volumes that the scheduler tells this node to delete. Runs until the agent exits.
 pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeService) {
     let mut assignment = node.watch_assignment();
@@ -23,18 +30,11 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
         remove_forgotten_bases(machine, &previous, &assigned).await;
         previous = assigned.clone();
 
-        let (gone, mut needs_retry) = discard_ordered(machine, &assigned).await;
+        let Deletions { gone, has_failures } = delete_discarded(machine, &assigned).await;
         publish(discarded, gone);
 
-        // A base is an outdated copy of a volume, which is kept only to shorten a later transfer.
-        // It must never be mounted as it is.
-        for dir in assigned.volumes.keys().filter(|dir| is_unused_base(&assigned, dir)) {
-            let node = node.clone();
-            let dir = dir.clone();
-            let marked =
-                machine.blocking(move |machine| mark_incomplete(machine, &node, &dir)).await;
-            needs_retry |= marked.is_err();
-        }
+        let has_marked_all = mark_unused_bases(machine, node, &assigned).await;
+        let needs_retry = has_failures || !has_marked_all;
 
         tokio::select! {
             // Cancel-safe: if the timer fires first, the next call still sees the change.
@@ -44,15 +44,13 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
     }
 }
 
-/// Deletes the volumes that an assignment discards. Returns those that are gone, and whether any
-/// remains.
-async fn discard_ordered(machine: &Machine, assigned: &Assignment) -> (BTreeSet<VolumeDir>, bool) {
-    let mut gone = BTreeSet::new();
-    let mut any_remains = false;
+/// Deletes the volumes that an assignment discards.
+async fn delete_discarded(machine: &Machine, assigned: &Assignment) -> Deletions {
+    let mut deletions = Deletions::default();
     // Delete volumes only on an assignment from a leader. Generation 0 is the persisted assignment,
     // which may be stale.
     if assigned.generation == 0 {
-        return (gone, any_remains);
+        return deletions;
     }
 
     for (dir, action) in &assigned.volumes {
@@ -63,15 +61,29 @@ async fn discard_ordered(machine: &Machine, assigned: &Assignment) -> (BTreeSet<
         let name = dir.clone();
         match machine.blocking(move |machine| discard(machine, &name)).await {
             Ok(()) => {
-                gone.insert(dir.clone());
+                deletions.gone.insert(dir.clone());
             }
             Err(error) => {
                 tracing::debug!(volume = %dir, "failed to remove volume: {error:#}");
-                any_remains = true;
+                deletions.has_failures = true;
             }
         }
     }
-    (gone, any_remains)
+    deletions
+}
+
+/// Marks the unused bases as incomplete, and returns whether that has succeeded for all. A base is
+/// an outdated copy of a volume, which is kept only to shorten a later transfer. It must never be
+/// mounted as it is.
+async fn mark_unused_bases(machine: &Machine, node: &NodeHandle, assigned: &Assignment) -> bool {
+    let mut has_marked_all = true;
+    for dir in assigned.volumes.keys().filter(|dir| is_unused_base(assigned, dir)) {
+        let node = node.clone();
+        let dir = dir.clone();
+        let marked = machine.blocking(move |machine| mark_incomplete(machine, &node, &dir)).await;
+        has_marked_all &= marked.is_ok();
+    }
+    has_marked_all
 }
 
 fn is_unused_base(assignment: &Assignment, dir: &VolumeDir) -> bool {

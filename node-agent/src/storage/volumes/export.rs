@@ -58,17 +58,7 @@ fn send(
     to: &ResponseSender<Chunk>,
 ) -> Result<()> {
     let machine = &volumes.machine;
-    let started = Instant::now();
-    // A migration or a checkpoint freezes the task's volumes too, so wait until it is over.
-    let is_busy =
-        |dir| local_volume(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir);
-    while dirs.values().any(is_busy) {
-        ensure!(
-            started.elapsed() < TRANSFER_WAIT_TIMEOUT && !to.is_closed(),
-            "the volume's task is being migrated or checkpointed; try again later"
-        );
-        std::thread::sleep(TRANSFER_POLL_INTERVAL);
-    }
+    wait_for_transfers(volumes, dirs, to)?;
 
     // After a migration, the data left on this node is stale.
     let assignment = volumes.node.assignment();
@@ -84,11 +74,33 @@ fn send(
         .lifting_io_limits(machine, dirs.values().next());
     let mut out = chunk_writer(to, |data| Ok(Chunk { data }));
 
+    // The header, and then the snapshot.
     let names = dirs.keys().cloned().collect::<Vec<_>>().join("\n");
     let length = u16::try_from(names.len()).context("too many volumes for one archive")?;
     out.write_all(&[&MAGIC[..], &length.to_le_bytes(), names.as_bytes()].concat())?;
 
     snapshotter.send(&mut out, &|| !to.is_closed())
+}
+
+/// Waits until the volumes' task is neither migrated nor checkpointed, because those freeze its
+/// volumes too. Fails on timeout, or if the client disconnects.
+fn wait_for_transfers(
+    volumes: &VolumeService,
+    dirs: &BTreeMap<String, VolumeDir>,
+    client: &ResponseSender<Chunk>,
+) -> Result<()> {
+    let started = Instant::now();
+    let is_busy = |dir| {
+        local_volume(&volumes.machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir)
+    };
+    while dirs.values().any(is_busy) {
+        ensure!(
+            started.elapsed() < TRANSFER_WAIT_TIMEOUT && !client.is_closed(),
+            "the volume's task is being migrated or checkpointed; try again later"
+        );
+        std::thread::sleep(TRANSFER_POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Creates volumes from an uploaded archive. On failure, nothing is left behind.
@@ -160,12 +172,13 @@ fn create_dirs(
 /// could record them.
 fn keep_one_attempt(
     machine: &Machine,
-    number: u64,
+    import_number: u64,
     ids: &[VolumeId],
     locals: &[LocalVolume],
 ) -> Result<Vec<StoredVolume>> {
     let _lock = IMPORT_LOCK.lock();
-    if find_imported(machine, number, ids)?.is_empty() {
+    let is_first_attempt = find_imported(machine, import_number, ids)?.is_empty();
+    if is_first_attempt {
         for local in locals {
             fs::rename(local.incoming_image(), local.image())
                 .context("failed to rename the volume image")?;
@@ -179,7 +192,7 @@ fn keep_one_attempt(
         }
     }
 
-    let stored = find_imported(machine, number, ids)?;
+    let stored = find_imported(machine, import_number, ids)?;
     ensure!(
         stored.len() == ids.len(),
         "an earlier attempt has left only some of the volumes; repeat with a new request ID"
@@ -216,10 +229,12 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
         "not an archive created by `clusterctl volume export`, or an unsupported archive format"
     );
 
-    let mut names = vec![0; u16::from_le_bytes(read_array(stream)?).into()];
-    stream.read_exact(&mut names).context("failed to read the archive header")?;
-    let names = String::from_utf8_lossy(&names);
-    let mut names: Vec<&str> = names.split('\n').collect();
+    let list_length = u16::from_le_bytes(read_array(stream)?);
+    let mut list = vec![0; list_length.into()];
+    stream.read_exact(&mut list).context("failed to read the archive header")?;
+    let list = String::from_utf8_lossy(&list);
+    let mut names: Vec<&str> = list.split('\n').collect();
+
     // If the request has a volume name, it replaces the one in the archive.
     if !name.is_empty() {
         ensure!(
@@ -248,17 +263,20 @@ fn unpack(
     max_bytes: u64,
     stream: &mut impl BufRead,
 ) -> Result<()> {
-    let mut targets = Vec::new();
+    let mut receivers = Vec::new();
     for local in locals {
-        targets.push(BlockReceiver::open(&local.incoming_image(), max_bytes)?);
+        receivers.push(BlockReceiver::open(&local.incoming_image(), max_bytes)?);
     }
 
-    let apply = |index: usize, round: &mut _| Ok(targets[index].apply(round).map(drop)?);
-    read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), locals.len(), apply)?;
+    let apply_round = |index: usize, round: &mut _| {
+        receivers[index].apply(round)?;
+        Ok(())
+    };
+    read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), locals.len(), apply_round)?;
     ensure!(stream.fill_buf()?.is_empty(), "unexpected data after the end of the archive");
 
-    for (local, mut target) in locals.iter().zip(targets) {
-        target.finish()?;
+    for (local, mut receiver) in locals.iter().zip(receivers) {
+        receiver.finish()?;
         ensure!(
             is_volume(&local.incoming_image())?,
             "the archive does not contain a valid volume filesystem"

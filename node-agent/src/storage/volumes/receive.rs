@@ -2,6 +2,7 @@
 //! replicated together.
 
 use std::io::{BufRead, Write as _};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
@@ -11,7 +12,7 @@ use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
 use dray_proto::internal::{ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
 use dray_proto::rpc::Streaming;
 use dray_volume::{LinkId, LocalReplica};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt as _;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::Status;
@@ -45,20 +46,11 @@ pub(crate) async fn receive(
     let assigned = volumes.node.assignment();
     let members = group.members.iter().map(|member| assigned_replica(&assigned, member, &source));
     let members = members.collect::<Result<Vec<_>, _>>()?;
-    let mut assignment = volumes.node.watch_assignment();
-    let watched = members.clone();
 
     // Stop on reassignment: a partitioned source keeps sending even after a task on this node
     // starts using the replica.
-    let reassigned = async move {
-        let has_changed = |now: &Assignment| {
-            watched
-                .iter()
-                .any(|member| assigned_size(now, &member.dir, &source) != Some(member.size_bytes))
-        };
-        let _ = assignment.wait_for(|now| has_changed(now)).await;
-    };
-
+    let reassigned = until_reassigned(volumes.node.watch_assignment(), members.clone(), source);
+    // The input also ends at an error, or at a message that isn't a chunk.
     let chunks = requests.map_while(|request| match request.ok()?.message? {
         Message::Chunk(chunk) => Some(std::io::Result::Ok(chunk)),
         Message::Group(_) => None,
@@ -76,6 +68,18 @@ pub(crate) async fn receive(
     });
 
     Ok(stream.into())
+}
+
+/// Waits until any of `members` is no longer assigned to this node, with its size and `source`.
+async fn until_reassigned(
+    mut assignment: watch::Receiver<Arc<Assignment>>,
+    members: Vec<AssignedReplica>,
+    source: NodeName,
+) {
+    let has_changed = |now: &Arc<Assignment>| {
+        members.iter().any(|one| assigned_size(now, &one.dir, &source) != Some(one.size_bytes))
+    };
+    let _ = assignment.wait_for(has_changed).await;
 }
 
 /// Fails unless this node is assigned to store the replica `member` for the node `source`.
@@ -143,20 +147,25 @@ fn receive_snapshots(
     while !stream.fill_buf()?.is_empty() {
         let mut guarded = machine.limits.reserve.guard(&mut *stream);
         let at_ms = read_snapshot(&mut guarded, members.len(), |index, round| {
-            Ok(group[index].receive(round).map(drop)?)
+            group[index].receive(round)?;
+            Ok(())
         })?;
 
         // The assignment may have changed while the snapshot was arriving.
-        let assignment = volumes.node.assignment();
-        for member in members {
-            let is_kept =
-                matches!(assignment.volumes.get(&member.dir), Some(VolumeAction::Keep { .. }));
-            ensure!(is_kept, "the replica is no longer assigned to this node");
-        }
+        ensure_still_assigned(&volumes.node.assignment(), members)?;
         LocalReplica::commit(&mut group)?;
 
         publish_stored(volumes, members, at_ms);
         respond(responses, ResponseMessage::Stored(true))?;
+    }
+    Ok(())
+}
+
+fn ensure_still_assigned(assignment: &Assignment, members: &[AssignedReplica]) -> Result<()> {
+    for member in members {
+        let is_kept =
+            matches!(assignment.volumes.get(&member.dir), Some(VolumeAction::Keep { .. }));
+        ensure!(is_kept, "the replica is no longer assigned to this node");
     }
     Ok(())
 }

@@ -66,44 +66,28 @@ struct ReplicatedVolume {
     unused_size_bytes: Option<u64>,
 }
 
+/// A handle of a [`Replicator`]. Dropping it cancels the replicator.
+struct RunningReplicator {
+    spec: ReplicationSpec,
+    _cancel: DropGuard,
+}
+
 /// Keeps the remote replicas of this node's volumes up to date, as assigned.
 pub(super) async fn run(volumes: &VolumeService) {
     let mut assignment = volumes.node.watch_assignment();
-    let mut sending: BTreeMap<VolumeDir, (ReplicationSpec, DropGuard)> = BTreeMap::new();
+    let mut running: BTreeMap<VolumeDir, RunningReplicator> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     loop {
         let assigned = assignment.borrow_and_update().clone();
         let wanted = replication_specs(&assigned);
-        volumes
-            .machine
-            .volume_links
-            .retain(|path| volume_dir(path).is_some_and(|dir| assigned.volumes.contains_key(&dir)));
+        forget_unassigned_links(&volumes.machine, &assigned);
 
-        // Dropping its guard cancels a replicator.
-        sending.retain(|group, (spec, _)| wanted.get(group) == Some(spec));
-        let is_being_sent = |dir: &VolumeDir| {
-            sending
-                .values()
-                .flat_map(|(spec, _)| &spec.members)
-                .any(|member| member.replica == *dir)
-        };
-
-        // Forget the status of the replicas that this node neither updates nor stores any more.
-        volumes.replicated.send_modify(|outcomes| {
-            outcomes.retain(|dir, _| {
-                is_being_sent(dir)
-                    || assigned.volumes.get(dir).is_some_and(VolumeAction::is_replica)
-            });
-        });
-
-        for (group, wanted_spec) in wanted {
-            if let Entry::Vacant(entry) = sending.entry(group) {
-                let volumes = volumes.clone();
-                let spec = wanted_spec.clone();
-                let cancel = CancellationToken::new();
-                let guard = cancel.clone().drop_guard();
-                tasks.spawn(Replicator { volumes, spec, cancel, failures: Arc::default() }.run());
-                entry.insert((wanted_spec, guard));
+        // Cancel the replicators whose spec has changed or is gone, and start the missing ones.
+        running.retain(|group, replicator| wanted.get(group) == Some(&replicator.spec));
+        forget_stale_outcomes(volumes, &assigned, &running);
+        for (group, spec) in wanted {
+            if let Entry::Vacant(entry) = running.entry(group) {
+                entry.insert(spawn_replicator(volumes, spec, &mut tasks));
             }
         }
 
@@ -113,6 +97,47 @@ pub(super) async fn run(volumes: &VolumeService) {
             Some(_) = tasks.join_next() => {}
         }
     }
+}
+
+/// Forgets the write tracking of the volumes that are no longer assigned to this node.
+fn forget_unassigned_links(machine: &Machine, assigned: &Assignment) {
+    machine
+        .volume_links
+        .retain(|path| volume_dir(path).is_some_and(|dir| assigned.volumes.contains_key(&dir)));
+}
+
+/// Forgets the status of the replicas that this node neither updates nor stores any more.
+fn forget_stale_outcomes(
+    volumes: &VolumeService,
+    assigned: &Assignment,
+    running: &BTreeMap<VolumeDir, RunningReplicator>,
+) {
+    let is_updated = |dir: &VolumeDir| {
+        let mut members = running.values().flat_map(|replicator| &replicator.spec.members);
+        members.any(|member| member.replica == *dir)
+    };
+    let is_stored =
+        |dir: &VolumeDir| assigned.volumes.get(dir).is_some_and(VolumeAction::is_replica);
+
+    volumes
+        .replicated
+        .send_modify(|outcomes| outcomes.retain(|dir, _| is_updated(dir) || is_stored(dir)));
+}
+
+fn spawn_replicator(
+    volumes: &VolumeService,
+    spec: ReplicationSpec,
+    tasks: &mut JoinSet<()>,
+) -> RunningReplicator {
+    let cancel = CancellationToken::new();
+    let replicator = Replicator {
+        volumes: volumes.clone(),
+        spec: spec.clone(),
+        cancel: cancel.clone(),
+        failures: Arc::default(),
+    };
+    tasks.spawn(replicator.run());
+    RunningReplicator { spec, _cancel: cancel.drop_guard() }
 }
 
 /// Collects the volume replications that the scheduler has assigned to this node, by consistency
@@ -173,7 +198,7 @@ struct Replicator {
 impl Replicator {
     async fn run(self) {
         while !self.cancel.is_cancelled() {
-            let pause = match self.connect().await {
+            let pause = match self.connect_and_send().await {
                 Ok(pause) => pause,
                 Err(_) if self.cancel.is_cancelled() => return,
                 Err(error) => FAILURE_BACKOFF.delay(self.record_failure(&error) - 1),
@@ -250,7 +275,7 @@ impl Replicator {
 
     /// Connects to the volume replica's node and sends it volume snapshots for as long as possible.
     /// Returns the delay before the next connection.
-    async fn connect(&self) -> Result<Duration> {
+    async fn connect_and_send(&self) -> Result<Duration> {
         let machine = &self.volumes.machine;
         let spec = &self.spec;
         let this = self.clone();
@@ -299,9 +324,9 @@ impl Replicator {
             // A volume that no task has used may have no image yet, and is then sent as an empty
             // file system. The assignment that calls it unused may be outdated, so this is done
             // only if the replica has no snapshot either.
-            if self.next_response(responses)? == ResponseMessage::HasSnapshot(false)
-                && let Some(size_bytes) = member.unused_size_bytes
-            {
+            let is_replica_empty =
+                self.next_response(responses)? == ResponseMessage::HasSnapshot(false);
+            if is_replica_empty && let Some(size_bytes) = member.unused_size_bytes {
                 local_volume(machine, &member.dir).ensure_image(size_bytes)?;
             }
         }
@@ -345,12 +370,14 @@ impl Replicator {
             snapshotter.confirm();
             self.record_success();
 
-            // Idle volumes need only one snapshot. After a pause, an unmount or a resize, the next
-            // snapshot needs a new connection.
-            if self.spec.idle
-                || !self.wait_for_next(machine, started)
-                || !snapshotter.is_incremental()
-            {
+            // Idle volumes need only one snapshot.
+            if self.spec.idle {
+                return Ok(());
+            }
+
+            // After a pause, an unmount or a resize, the next snapshot needs a new connection.
+            let is_due = self.wait_for_next(machine, started);
+            if !is_due || !snapshotter.is_incremental() {
                 return Ok(());
             }
         }

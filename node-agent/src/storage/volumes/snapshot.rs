@@ -132,9 +132,7 @@ impl Snapshotter {
     ) -> Result<()> {
         // Writes to an unmounted ("at rest") volume aren't tracked. It is sent in a single round,
         // and checked before and after to be unchanged.
-        for member in &self.members {
-            member.check_untouched()?;
-        }
+        self.check_unmounted_untouched()?;
         for (index, member) in (0_u32..).zip(&self.members) {
             if let Member::AtRest { image, .. } = member {
                 out.write_all(&index.to_le_bytes())?;
@@ -146,15 +144,18 @@ impl Snapshotter {
         self.precopy(out, is_wanted)?;
         ensure!(is_wanted(), "snapshot canceled");
         let (mut rest, at_ms) = self.spool_rest()?;
-        for member in &self.members {
-            member.check_untouched()?;
-        }
+        self.check_unmounted_untouched()?;
+
         rest.rewind()?;
         io::copy(&mut rest, out)?;
         out.write_all(&END_MARKER.to_le_bytes())?;
         out.write_all(&at_ms.to_le_bytes())?;
 
         Ok(out.flush()?)
+    }
+
+    fn check_unmounted_untouched(&self) -> Result<()> {
+        self.members.iter().try_for_each(Member::check_untouched)
     }
 
     /// Sends the volumes' dirty blocks in rounds while the task keeps writing, for as long as each
@@ -189,11 +190,12 @@ impl Snapshotter {
         let mut spool =
             Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
         // Lift the task's I/O limits, or its writers would wait for a rate-limited flush.
-        let unlimited =
-            self.limited.as_ref().map(|(machine, local)| UnlimitedIo::for_volume(machine, local));
-        let _unlimited = unlimited.transpose()?;
+        let _unlimited = match &self.limited {
+            Some((machine, local)) => Some(UnlimitedIo::for_volume(machine, local)?),
+            None => None,
+        };
 
-        // Declared first, so that it is dropped after the thaw.
+        // Declared before `frozen`, so that it is dropped after the thaw.
         let _guard = ThawGuard::start(&dirs)
             .context("failed to start the watchdog that thaws volumes if the agent dies")?;
         let frozen = dirs
@@ -312,12 +314,11 @@ impl ThawGuard {
         );
 
         // `command -v` prints the path of `fsfreeze`. If there is none, the script exits silently.
-        let ready = guard
-            .0
-            .stdout
-            .as_mut()
-            .context("failed to start the helper that thaws volumes if the agent crashes")?
-            .read_exact(&mut [0]);
+        let stdout = guard.0.stdout.as_mut();
+        let stdout =
+            stdout.context("failed to start the helper that thaws volumes if the agent crashes")?;
+        let mut first_byte = [0];
+        let ready = stdout.read_exact(&mut first_byte);
         ready.context("fsfreeze not found on this node; install util-linux")?;
 
         Ok(guard)

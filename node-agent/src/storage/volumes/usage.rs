@@ -62,7 +62,7 @@ pub(super) async fn watch_pressure(
         // This is `None` until the first measurement.
         let had_pressure = *disk_pressure.borrow();
         let check = move |machine: &Machine| {
-            check_disk(machine, had_pressure == Some(true), is_task_leaving)
+            adjust_ballast_and_measure(machine, had_pressure == Some(true), is_task_leaving)
         };
 
         match machine.blocking(check).await {
@@ -83,14 +83,15 @@ pub(super) async fn watch_pressure(
         let changed = assignment.wait_for(|now| {
             is_source(now) != is_task_leaving || (has_pressure && !Arc::ptr_eq(now, &seen))
         });
-        if let Ok(Err(_)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, changed).await {
+        if let Ok(Err(_closed)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, changed).await {
+            // The agent is exiting.
             return;
         }
     }
 }
 
-/// Returns whether the disk is under pressure.
-fn check_disk(
+/// Resizes the ballast file if necessary. Returns whether the disk is under pressure.
+fn adjust_ballast_and_measure(
     machine: &Machine,
     was_under_pressure: bool,
     is_task_leaving: bool,

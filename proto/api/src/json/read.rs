@@ -26,7 +26,7 @@ const LIST: &str = "a list: one `- item` per line, or [item, item]";
 /// bytes field.
 pub fn read(node: &Node, of: &MessageDescriptor) -> Result<DynamicMessage, Vec<Problem>> {
     let mut reader = Reader { problems: Vec::new() };
-    let message = reader.message(node, of, "");
+    let message = reader.read_message(node, of, "");
     message.filter(|_| reader.problems.is_empty()).ok_or(reader.problems)
 }
 
@@ -37,13 +37,13 @@ struct Reader {
 impl Reader {
     /// Reads a mapping as a message of the type `of`. Fields with problems are reported and left
     /// unset. Returns `None`, after reporting why, if the mapping as a whole can't be read.
-    fn message(
+    fn read_message(
         &mut self,
         node: &Node,
         of: &MessageDescriptor,
         path: &str,
     ) -> Option<DynamicMessage> {
-        let entries = self.entries(node, path)?;
+        let entries = self.read_entries(node, path)?;
         let earlier_problems = self.problems.len();
         let mut message = DynamicMessage::new(of.clone());
         for (key, value) in entries {
@@ -52,40 +52,44 @@ impl Reader {
                 // The status is ignored, so that what `get` has printed can be applied again, even
                 // to a later release.
                 (Some(_), "status") if is_object(of) => {}
-                (Some(field), _) => self.field(&mut message, &field, value, &path),
+                (Some(field), _) => self.read_field(&mut message, &field, value, &path),
                 (None, "apiVersion" | "kind") if is_object(of) => {
-                    self.header(of, key, value, &path)
+                    self.check_header(of, key, value, &path)
                 }
-                (None, _) => self.unknown_field(of, key, value, &path),
+                (None, _) => self.report_unknown_field(of, key, value, &path),
             }
         }
 
         // A required field that is missing next to an unknown one is usually the same mistake.
-        let has_no_problems = self.problems.len() == earlier_problems;
-        for field in of.fields().filter(|field| has_no_problems && is_required(field)) {
-            if node.get(field.json_name()).is_none_or(Node::is_null) {
-                self.report(
-                    node.location.key,
-                    &child(path, field.json_name()),
-                    "missing required field".into(),
-                );
-            }
+        if self.problems.len() == earlier_problems {
+            self.check_required_fields(node, of, path);
         }
 
         Some(message)
     }
 
+    fn check_required_fields(&mut self, node: &Node, of: &MessageDescriptor, path: &str) {
+        for field in of.fields().filter(is_required) {
+            if node.get(field.json_name()).is_none_or(Node::is_null) {
+                let path = child(path, field.json_name());
+                self.report(node.location.key, &path, "missing required field".into());
+            }
+        }
+    }
+
     /// Returns a mapping's entries, after reporting duplicate keys.
-    fn entries<'n>(&mut self, node: &'n Node, path: &str) -> Option<&'n [(String, Node)]> {
-        let Tree::Map(entries) = &node.value else { return self.expected(MAPPING, node, path) };
+    fn read_entries<'n>(&mut self, node: &'n Node, path: &str) -> Option<&'n [(String, Node)]> {
+        let Tree::Map(entries) = &node.value else {
+            return self.report_expected(MAPPING, node, path);
+        };
         // In `{password:hunter2}`, the missing space makes the value a part of the key. Where
         // values may be secret, report this without the key, and stop before another message shows
         // it.
         let is_confidential =
             matches!(path.rsplit('.').next(), Some("data" | "binaryData" | "settings"));
-        if let Some((_, value)) = entries
-            .iter()
-            .find(|(_, value)| is_confidential && matches!(value.value, Tree::Missing))
+        if is_confidential
+            && let Some((_, value)) =
+                entries.iter().find(|(_, value)| matches!(value.value, Tree::Missing))
         {
             self.report(
                 value.location.key,
@@ -96,14 +100,16 @@ impl Reader {
         }
 
         let mut seen = BTreeSet::new();
-        for (key, value) in entries.iter().filter(|(key, _)| !seen.insert(key)) {
-            self.report(value.location.key, &child(path, key), "duplicate field".into());
+        for (key, value) in entries {
+            if !seen.insert(key) {
+                self.report(value.location.key, &child(path, key), "duplicate field".into());
+            }
         }
 
         Some(entries)
     }
 
-    fn header(&mut self, of: &MessageDescriptor, key: &str, node: &Node, path: &str) {
+    fn check_header(&mut self, of: &MessageDescriptor, key: &str, node: &Node, path: &str) {
         let written = node.text().unwrap_or_default();
         let wanted = if key == "kind" { of.name() } else { API_VERSION };
         if !written.eq_ignore_ascii_case(wanted) {
@@ -116,7 +122,7 @@ impl Reader {
         }
     }
 
-    fn unknown_field(&mut self, of: &MessageDescriptor, key: &str, node: &Node, path: &str) {
+    fn report_unknown_field(&mut self, of: &MessageDescriptor, key: &str, node: &Node, path: &str) {
         let fields: Vec<_> = of.fields().collect();
         let known: Vec<&str> = fields.iter().map(FieldDescriptor::json_name).collect();
         let advice = hints::for_field(path).unwrap_or_else(|| suggestion(key, &known));
@@ -147,7 +153,7 @@ impl Reader {
 
     /// Reads `node` into one field of `message`. The field stays unset if `node` is null or
     /// invalid.
-    fn field(
+    fn read_field(
         &mut self,
         message: &mut DynamicMessage,
         field: &FieldDescriptor,
@@ -158,22 +164,19 @@ impl Reader {
         let value = match (&node.value, field.kind()) {
             (Tree::Null, _) => None,
             // A key with nothing after it leaves a list, map or message unset. For a scalar,
-            // `value` reports it as a mistake.
+            // `read_value` reports it as a mistake.
             (Tree::Missing, _) if !is_scalar => None,
             (_, Kind::Message(entry)) if field.is_map() => {
-                self.map(node, &entry.map_entry_value_field().kind(), path)
+                self.read_map(node, &entry.map_entry_value_field().kind(), path)
             }
-            (_, kind) if field.is_list() => self.list(node, &kind, path),
-            (_, kind) => self.value(node, &kind, path),
+            (_, kind) if field.is_list() => self.read_list(node, &kind, path),
+            (_, kind) => self.read_value(node, &kind, path),
         };
         let Some(value) = value else { return };
 
-        let oneof_fields = field
-            .containing_oneof()
-            .map(|oneof| oneof.fields().collect::<Vec<_>>())
-            .unwrap_or_default();
-        if let Some(other) =
-            oneof_fields.iter().find(|other| *other != field && message.has_field(other))
+        if let Some(oneof) = field.containing_oneof()
+            && let Some(other) =
+                oneof.fields().find(|other| other != field && message.has_field(other))
         {
             self.report(
                 node.location.key,
@@ -185,41 +188,45 @@ impl Reader {
         message.set_field(field, value);
     }
 
-    fn map(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
+    fn read_map(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
         let mut entries = Vec::new();
-        for (key, entry) in self.entries(node, path)? {
-            if let Some(value) = self.value(entry, kind, &child(path, key)) {
+        for (key, entry) in self.read_entries(node, path)? {
+            if let Some(value) = self.read_value(entry, kind, &child(path, key)) {
                 entries.push((MapKey::String(key.clone()), value));
             }
         }
         Some(Value::Map(entries.into_iter().collect()))
     }
 
-    fn list(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
-        let Tree::List(items) = &node.value else { return self.expected(LIST, node, path) };
+    fn read_list(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
+        let Tree::List(items) = &node.value else { return self.report_expected(LIST, node, path) };
         let items = (0..)
             .zip(items)
-            .filter_map(|(i, item)| self.value(item, kind, &format!("{path}[{i}]")));
+            .filter_map(|(i, item)| self.read_value(item, kind, &format!("{path}[{i}]")));
         Some(Value::List(items.collect()))
     }
 
     /// Reads a single value of the type `kind`. Returns `None` after reporting a problem.
-    fn value(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
+    fn read_value(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
         match (kind, &node.value) {
             // A `StringList` only wraps a list, and is written as that list.
             (Kind::Message(of), _) if of.full_name() == STRING_LIST => {
                 let mut list = DynamicMessage::new(of.clone());
-                list.set_field_by_number(1, self.list(node, &Kind::String, path)?);
+                list.set_field_by_number(1, self.read_list(node, &Kind::String, path)?);
                 Some(Value::Message(list))
             }
             // Durations and timestamps are messages too, but are written as text.
             (Kind::Message(of), _) if !matches!(of.full_name(), DURATION | TIMESTAMP) => {
-                self.message(node, of, path).map(Value::Message)
+                self.read_message(node, of, path).map(Value::Message)
             }
-            (_, Tree::Text(text) | Tree::Plain(text)) => scalar(text, kind, path)
-                .map_err(|why| self.report(node.location.value, path, why))
-                .ok(),
-            (_, Tree::List(_) | Tree::Map(_)) => self.expected("a single value", node, path),
+            (_, Tree::Text(text) | Tree::Plain(text)) => match scalar(text, kind, path) {
+                Ok(value) => Some(value),
+                Err(why) => {
+                    self.report(node.location.value, path, why);
+                    None
+                }
+            },
+            (_, Tree::List(_) | Tree::Map(_)) => self.report_expected("a single value", node, path),
             (_, Tree::Missing | Tree::Null) => {
                 let advice =
                     if *kind == Kind::String { "; use \"\" for an empty string" } else { "" };
@@ -229,7 +236,7 @@ impl Reader {
         }
     }
 
-    fn expected<T>(&mut self, shape: &str, node: &Node, path: &str) -> Option<T> {
+    fn report_expected<T>(&mut self, shape: &str, node: &Node, path: &str) -> Option<T> {
         let example = hints::example(path).map(|example| format!("; for example `{example}`"));
         self.report(
             node.location.value,

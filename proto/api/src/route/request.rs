@@ -8,7 +8,7 @@ use dray_proto::convert::ValidationError;
 use percent_encoding::percent_decode_str;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 
-use super::{Captures, Input, Route, START, nested};
+use super::{Captures, Input, Parameter, Route, START, nested};
 use crate::json;
 use crate::tree::{self, Node, Problem, Value as Tree};
 
@@ -29,18 +29,7 @@ impl Route {
     ) -> Result<DynamicMessage, ValidationError> {
         let mut root = self.body_tree(body)?;
         self.add_query(&mut root, query)?;
-
-        let parameter = match &self.parameter {
-            Some(super::Parameter { field, .. }) => {
-                Some((field.as_str(), decode(field, &path.parameter)?))
-            }
-            None => None,
-        };
-        match (&path.namespace, parameter) {
-            (Some(name), parameter) => self.confine(&mut root, name, parameter)?,
-            (None, Some((field, value))) => set(&mut root, &self.message, field, &value)?,
-            (None, None) => {}
-        }
+        self.add_path(&mut root, path)?;
 
         let message = json::read(&root, &self.message).map_err(violations)?;
         if !self.call.is_client_streaming() {
@@ -58,6 +47,7 @@ impl Route {
         let query = query.replace('+', " ");
         for (index, pair) in query.split('&').filter(|pair| !pair.is_empty()).enumerate() {
             let (encoded_name, encoded_value) = pair.split_once('=').unwrap_or((pair, ""));
+            // An error in either half is reported under the parameter's name.
             let name = decode(encoded_name, encoded_name)?;
             let value = decode(encoded_name, encoded_value)?;
 
@@ -72,57 +62,68 @@ impl Route {
                 return Err(ValidationError::field(&name, problem));
             }
 
-            set(root, &self.message, &name, &value)?;
+            set_field(root, &self.message, &name, &value)?;
         }
 
         Ok(())
     }
 
-    /// Applies the prefix `/v1/namespaces/NAME` to a request, and sets the path's parameter.
-    /// `scope` is that namespace. `parameter` is the field that the path sets, and its value.
-    fn confine(
-        &self,
-        root: &mut Node,
-        scope: &str,
-        parameter: Option<(&str, String)>,
-    ) -> Result<(), ValidationError> {
-        if !is_label(scope) {
-            return Err(ValidationError::field(
-                "namespace",
-                "must be 1 to 63 characters of a-z, 0-9 and '-'",
-            ));
-        }
-
-        // If the path names no object, the namespace goes into the request's own field for it, or
-        // else into the filter of a list or a watch.
-        let Some((field, value)) = parameter else {
-            if self.message.get_field_by_name("namespace").is_some() {
-                return set(root, &self.message, "namespace", scope);
-            }
-
-            let condition = format!("namespace={scope}");
-            edit(root, "filter", |filter| {
-                if filter.is_empty() { condition } else { format!("{condition},{filter}") }
-            });
-
-            return Ok(());
+    /// Sets the fields that the path specifies: its parameter, and the namespace of the prefix
+    /// `/v1/namespaces/NAME`.
+    fn add_path(&self, root: &mut Node, path: &Captures) -> Result<(), ValidationError> {
+        let Some(Parameter { field, .. }) = &self.parameter else {
+            return match &path.namespace {
+                Some(scope) => self.restrict_to_namespace(root, scope),
+                None => Ok(()),
+            };
         };
 
-        let full_name = namespace::qualify(&value, scope);
+        let value = decode(field, &path.parameter)?;
+        match &path.namespace {
+            Some(scope) => self.set_name_in_namespace(root, field, &value, scope),
+            None => set_field(root, &self.message, field, &value),
+        }
+    }
+
+    /// Restricts a request whose path names no object to the namespace `scope`. That goes into the
+    /// request's own field for it, or else into the filter of a list or a watch.
+    fn restrict_to_namespace(&self, root: &mut Node, scope: &str) -> Result<(), ValidationError> {
+        check_namespace(scope)?;
+        if self.message.get_field_by_name("namespace").is_some() {
+            return set_field(root, &self.message, "namespace", scope);
+        }
+
+        let condition = format!("namespace={scope}");
+        edit_field(root, "filter", |filter| {
+            if filter.is_empty() { condition } else { format!("{condition},{filter}") }
+        });
+        Ok(())
+    }
+
+    /// Sets `field` to the full name of the object `name` in the namespace `scope`.
+    fn set_name_in_namespace(
+        &self,
+        root: &mut Node,
+        field: &str,
+        name: &str,
+        scope: &str,
+    ) -> Result<(), ValidationError> {
+        check_namespace(scope)?;
+        let full_name = namespace::qualify(name, scope);
         if namespace::of(&full_name) != scope {
             return Err(ValidationError::field(field, format!("is not in the namespace {scope}")));
         }
 
         // The body or the query string may name the object too. Qualify that name as well, so that
-        // `set` below fails only if it is a different object.
-        edit(root, field, |given| {
+        // `set_field` below fails only if it is a different object.
+        edit_field(root, field, |given| {
             if given.is_empty() { full_name.clone() } else { namespace::qualify(given, scope) }
         });
         if let Some(metadata) = field.strip_suffix(".name") {
-            set(root, &self.message, &format!("{metadata}.namespace"), scope)?;
+            set_field(root, &self.message, &format!("{metadata}.namespace"), scope)?;
         }
 
-        set(root, &self.message, field, &full_name)
+        set_field(root, &self.message, field, &full_name)
     }
 
     fn body_tree(&self, body: &str) -> Result<Node, ValidationError> {
@@ -148,6 +149,14 @@ pub fn read_message(text: &str, of: &MessageDescriptor) -> Result<DynamicMessage
     json::read(&parse(text)?.unwrap_or_default(), of).map_err(violations)
 }
 
+fn check_namespace(name: &str) -> Result<(), ValidationError> {
+    if !is_label(name) {
+        let problem = "must be 1 to 63 characters of a-z, 0-9 and '-'";
+        return Err(ValidationError::field("namespace", problem));
+    }
+    Ok(())
+}
+
 /// Parses at most one document, which must be a mapping.
 fn parse(text: &str) -> Result<Option<Node>, ValidationError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -160,7 +169,7 @@ fn parse(text: &str) -> Result<Option<Node>, ValidationError> {
 
 /// Sets a field such as `size.rows`, or appends to it if it is a list. Unknown fields are left to
 /// [`json::read`].
-fn set(
+fn set_field(
     root: &mut Node,
     of: &MessageDescriptor,
     name: &str,
@@ -168,9 +177,11 @@ fn set(
 ) -> Result<(), ValidationError> {
     let (keys, field) = resolve(of, name);
     let is_list = field.as_ref().is_some_and(FieldDescriptor::is_list);
+    // A boolean without a value, as in `?follow`, is true.
     let is_flag = text.is_empty() && field.is_some_and(|field| field.kind() == Kind::Bool);
     let value = Node::new(Tree::Text(if is_flag { "true" } else { text }.into()));
-    let Some(node) = keys.into_iter().try_fold(root, entry) else {
+
+    let Some(node) = keys.into_iter().try_fold(root, ensure_entry) else {
         return Err(ValidationError::field(name, "is inside a value that isn't a mapping"));
     };
 
@@ -178,6 +189,7 @@ fn set(
         Tree::Missing | Tree::Null if is_list => node.value = Tree::List(vec![value]),
         Tree::Missing | Tree::Null => *node = value,
         Tree::List(items) => items.push(value),
+        // Repeating the same value is harmless.
         Tree::Text(other) | Tree::Plain(other) if value.text() == Ok(other.as_str()) => {}
         Tree::Text(_) | Tree::Plain(_) | Tree::Map(_) => {
             return Err(ValidationError::field(
@@ -192,8 +204,8 @@ fn set(
 
 /// Replaces the text of a field. One that isn't set is empty, and one of the wrong type is left to
 /// [`json::read`].
-fn edit(root: &mut Node, name: &str, change: impl FnOnce(&str) -> String) {
-    let Some(node) = name.split('.').try_fold(root, entry) else { return };
+fn edit_field(root: &mut Node, name: &str, change: impl FnOnce(&str) -> String) {
+    let Some(node) = name.split('.').try_fold(root, ensure_entry) else { return };
     if !matches!(node.value, Tree::List(_) | Tree::Map(_)) {
         node.value = Tree::Text(change(node.text().unwrap_or_default()));
     }
@@ -216,7 +228,7 @@ fn resolve<'n>(of: &MessageDescriptor, name: &'n str) -> (Vec<&'n str>, Option<F
 }
 
 /// Returns a mapping's entry, which is created if necessary.
-fn entry<'n>(node: &'n mut Node, key: &str) -> Option<&'n mut Node> {
+fn ensure_entry<'n>(node: &'n mut Node, key: &str) -> Option<&'n mut Node> {
     if matches!(node.value, Tree::Missing | Tree::Null) {
         *node = empty();
     }

@@ -55,17 +55,21 @@ pub(super) fn openapi() -> Value {
                     "content": { JSON: error_content() },
                 },
             },
-            "securitySchemes": {
-                "token": {
-                    "type": "http",
-                    "scheme": "bearer",
-                    "description": "A token from `clusterctl token create`.",
-                },
-                "certificate": {
-                    "type": "mutualTLS",
-                    "description": "A user's certificate from the cluster's CA.",
-                },
-            },
+            "securitySchemes": security_schemes(),
+        },
+    })
+}
+
+fn security_schemes() -> Value {
+    json!({
+        "token": {
+            "type": "http",
+            "scheme": "bearer",
+            "description": "A token from `clusterctl token create`.",
+        },
+        "certificate": {
+            "type": "mutualTLS",
+            "description": "A user's certificate from the cluster's CA.",
         },
     })
 }
@@ -158,6 +162,7 @@ fn query_parameter(name: &str, field: &FieldDescriptor, schemas: &mut Schemas) -
     parameter
 }
 
+/// Returns a route's OpenAPI Request Body Object, or `None` if the route takes no body.
 fn request_body(route: &Route, schemas: &mut Schemas) -> Option<Value> {
     match &route.input {
         Input::Query | Input::WebSocket => None,
@@ -198,20 +203,24 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
         Output::Json => {
             json!({ "description": output.comment(), "content": { JSON: { "schema": schema } } })
         }
-        Output::Lines => json!({
-            "description": "One message per line. If the call fails midway, the last line is the \
-                            error.",
-            "content": if route.has_content() {
+        Output::Lines => {
+            let content = if route.has_content() {
                 json!({ NDJSON: line, BYTES: {} })
             } else {
                 json!({ NDJSON: line })
-            },
-        }),
-        Output::Download => json!({
-            "description": format!("The content itself or, with `Accept: {NDJSON}`, one message \
-                                    per line."),
-            "content": { if route.has_text() { "text/plain" } else { BYTES }: {}, NDJSON: line },
-        }),
+            };
+            json!({
+                "description": "One message per line. If the call fails midway, the last line is \
+                                the error.",
+                "content": content,
+            })
+        }
+        Output::Download => {
+            let media_type = if route.has_text() { "text/plain" } else { BYTES };
+            let description =
+                format!("The content itself or, with `Accept: {NDJSON}`, one message per line.");
+            json!({ "description": description, "content": { media_type: {}, NDJSON: line } })
+        }
         Output::WebSocket => {
             // Called only to add the input's type to `schemas`, because the description names it.
             schemas.of_kind(&Kind::Message(input.clone()));

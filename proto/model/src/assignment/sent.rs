@@ -160,7 +160,8 @@ fn diff_map_by<K: Ord + Clone, S, V: Clone>(
 
     for (key, value) in new {
         let position = old.binary_search_by_key(&key, |(key, _)| key);
-        if !position.is_ok_and(|position| is_unchanged(&old[position].1, value)) {
+        let old_entry = position.ok().map(|position| &old[position]);
+        if old_entry.is_none_or(|(_, sent)| !is_unchanged(sent, value)) {
             diff.insert(key.clone(), Some(value.clone()));
         }
     }

@@ -28,56 +28,20 @@ pub(super) fn check_ingress(found: &mut Violations<'_>, spec: &WorkloadSpec) {
 }
 
 fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
-    let IngressRoute { host, path, port, redirect, tls, tls_secret, directives, .. } = route;
-    let domain = host.strip_prefix("*.").unwrap_or(host);
-    // A wildcard needs at least two labels after it, so `*.com` is refused.
-    let is_name = domain.split('.').all(is_label) && (domain.contains('.') || domain == host);
-    let is_address = domain.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let problem = format_args!(
-        "invalid host {host:?}: write a name such as shop.example.com or *.example.com, in lower \
-         case, without scheme or port"
-    );
-    found.check(is_name && !is_address && host.len() <= TEXT_BYTES_MAX, "host", problem);
-
-    // A public certificate for a wildcard would need ACME's DNS challenge.
-    let needs_dns = domain != host
-        && *tls == TlsMode::Auto
-        && tls_secret.is_none()
-        && !host.ends_with(".localhost");
-
-    found.check(
-        !needs_dns,
-        "host",
-        "ACME can't prove a wildcard over HTTP; set `tlsSecret`, or `tls: internal`",
-    );
+    let IngressRoute { path, tls, tls_secret, directives, .. } = route;
+    check_host(found, route);
 
     let is_path = path.starts_with('/')
         && is_plain(path, "")
         && !path.contains("//")
         && !path.contains("/..");
-
     found.check(
         is_path,
         "path",
         format_args!("invalid path {path:?}: write a prefix such as /api, without wildcards"),
     );
 
-    match (port, redirect) {
-        (Some(port), None) => found.check(*port > 0, "port", "must be between 1 and 65535"),
-        (None, Some(url)) => {
-            let is_url = ["https://", "http://"].iter().any(|scheme| url.starts_with(scheme))
-                && is_plain(url, ":%");
-            found.check(
-                is_url,
-                "redirect",
-                format_args!(
-                    "invalid URL {url:?}: write one such as https://example.com, without a query"
-                ),
-            );
-        }
-        (None, None) => found.add("port", "is required, unless the route has `redirect`"),
-        (Some(_), Some(_)) => found.add("redirect", "can't be combined with `port`"),
-    }
+    check_destination(found, route);
 
     if let Some(secret) = tls_secret {
         found.check(
@@ -94,6 +58,53 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
         "directives",
         format_args!("must be text of at most {} KiB", DIRECTIVES_BYTES_MAX >> 10),
     );
+}
+
+/// Checks that a route's host is a DNS name, or a wildcard for which it can get a certificate.
+fn check_host(found: &mut Violations<'_>, route: &IngressRoute) {
+    let IngressRoute { host, tls, tls_secret, .. } = route;
+    let domain = host.strip_prefix("*.").unwrap_or(host);
+    let is_wildcard = domain != host;
+    // A wildcard needs at least two labels after it, so `*.com` is refused.
+    let is_name = domain.split('.').all(is_label) && (domain.contains('.') || !is_wildcard);
+    let is_address = domain.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let problem = format_args!(
+        "invalid host {host:?}: write a name such as shop.example.com or *.example.com, in lower \
+         case, without scheme or port"
+    );
+    found.check(is_name && !is_address && host.len() <= TEXT_BYTES_MAX, "host", problem);
+
+    // A public certificate for a wildcard would need ACME's DNS challenge.
+    let needs_dns = is_wildcard
+        && *tls == TlsMode::Auto
+        && tls_secret.is_none()
+        && !host.ends_with(".localhost");
+    found.check(
+        !needs_dns,
+        "host",
+        "ACME can't prove a wildcard over HTTP; set `tlsSecret`, or `tls: internal`",
+    );
+}
+
+/// Checks that a route either forwards to a port or redirects to a URL.
+fn check_destination(found: &mut Violations<'_>, route: &IngressRoute) {
+    let IngressRoute { port, redirect, .. } = route;
+    match (port, redirect) {
+        (Some(port), None) => found.check(*port > 0, "port", "must be between 1 and 65535"),
+        (None, Some(url)) => {
+            let is_url = ["https://", "http://"].iter().any(|scheme| url.starts_with(scheme))
+                && is_plain(url, ":%");
+            found.check(
+                is_url,
+                "redirect",
+                format_args!(
+                    "invalid URL {url:?}: write one such as https://example.com, without a query"
+                ),
+            );
+        }
+        (None, None) => found.add("port", "is required, unless the route has `redirect`"),
+        (Some(_), Some(_)) => found.add("redirect", "can't be combined with `port`"),
+    }
 }
 
 fn is_plain(text: &str, also: &str) -> bool {

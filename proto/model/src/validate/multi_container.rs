@@ -113,6 +113,7 @@ fn check_dependencies(found: &mut Violations<'_>, template: &Template, index: us
                      first"
                 )
             }
+            // The main container starts last, so it may depend on any sidecar.
             Some(position) if position >= index && container.name != *main => {
                 format!("list {name:?} before this container")
             }
@@ -147,14 +148,16 @@ fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Conta
         format_args!("{earlier_name:?} is listed twice"),
     );
     for (i, port) in container.ports.iter().enumerate() {
-        let mut theirs = earlier.ports.iter().filter(|theirs| theirs.protocol == port.protocol);
+        let theirs = || earlier.ports.iter().filter(|other| other.protocol == port.protocol);
+        let is_listening = theirs().any(|other| other.port == port.port);
+        let is_published =
+            port.publish.is_some() && theirs().any(|other| other.publish == port.publish);
+
         let problem = format_args!(
             "container {earlier_name} already uses this port, and the containers share one network"
         );
-        let is_free = theirs.clone().all(|theirs| theirs.port != port.port);
-        found.check(is_free, format_args!("ports[{i}].port"), problem);
-        let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
-        found.check(is_free, format_args!("ports[{i}].publish"), problem);
+        found.check(!is_listening, format_args!("ports[{i}].port"), problem);
+        found.check(!is_published, format_args!("ports[{i}].publish"), problem);
     }
 
     let settings =

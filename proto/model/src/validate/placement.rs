@@ -80,12 +80,12 @@ fn check_keys(found: &mut Violations<'_>, template: &Template) {
         ("countedResources", template.counted_resources.keys().collect()),
     ];
 
-    let Affinity { nodes, with, away_from } = &template.affinity;
-    let lengths = keys.iter().map(|(field, keys)| (*field, keys.len()));
-    for (field, length) in lengths.chain([("affinity", nodes.len() + with.len() + away_from.len())])
-    {
-        found.check(length <= RULES_MAX, field, format_args!("has more than {RULES_MAX} entries"));
+    let too_many = format_args!("has more than {RULES_MAX} entries");
+    for (field, keys) in &keys {
+        found.check(keys.len() <= RULES_MAX, field, too_many);
     }
+    let Affinity { nodes, with, away_from } = &template.affinity;
+    found.check(nodes.len() + with.len() + away_from.len() <= RULES_MAX, "affinity", too_many);
 
     for (field, keys) in &keys {
         for (i, key) in keys.iter().enumerate().take(RULES_MAX) {

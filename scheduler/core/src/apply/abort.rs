@@ -1,5 +1,5 @@
 //! The only place where a migration becomes `Aborted`. For the other outcome, commit, see
-//! [`super::report`].
+//! [`super::migration_progress`].
 
 use dray_model::ids::MigrationId;
 use dray_model::{Migration, MigrationPhase, Task};
@@ -48,8 +48,10 @@ fn abort_one(
     let id = migration.id;
     let task = migration.task.clone();
     let reason = failure.lines().next().unwrap_or_default();
+    // The task and the migration each get an event.
     let migration_message = format!("{task} stays on {}: {reason}", migration.source);
     state.warn(&task, "MigrationAborted", format!("{id} was aborted: {reason}"));
+
     migration.failure = Some(failure);
     volume_bases::release(state, &migration);
 
@@ -61,8 +63,9 @@ fn abort_one(
         task.migration_history.record_failure(now_ms);
         // A cancellation, or an abort that the state of the cluster caused, isn't counted as a
         // fault.
-        task.migration_history.faults +=
-            u32::from(matches!(result, MigrationResult::Failed | MigrationResult::TimedOut));
+        if matches!(result, MigrationResult::Failed | MigrationResult::TimedOut) {
+            task.migration_history.faults += 1;
+        }
     });
 
     state.warn(&id, "Aborted", migration_message);

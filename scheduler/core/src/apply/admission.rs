@@ -31,6 +31,7 @@ pub(super) fn admit(
     op: &Op,
     apply: fn(&mut State, &Op) -> OpResult,
 ) -> OpResult {
+    // Either way, `measure_changes` updates the namespaces' footprints, which the limits refer to.
     if is_exempt(op) {
         let result = apply(state, op);
         state.measure_changes();
@@ -39,15 +40,15 @@ pub(super) fn admit(
 
     check_all_open(state, op)?;
     // Apply the operation to a copy, so that a refusal leaves the state unchanged.
-    let mut draft = state.clone();
-    let reply = apply(&mut draft, op)?;
-    draft.measure_changes();
+    let mut after = state.clone();
+    let reply = apply(&mut after, op)?;
+    after.measure_changes();
 
-    check_workloads(state, &draft, op)?;
-    check_totals(state, &draft)?;
-    check_new_checkpoints(state, &draft)?;
+    check_workloads(state, &after, op)?;
+    check_totals(state, &after)?;
+    check_new_checkpoints(state, &after)?;
 
-    *state = draft;
+    *state = after;
     Ok(reply)
 }
 
@@ -158,7 +159,7 @@ fn check_totals(before: &State, after: &State) -> Result<(), Refusal> {
         changed.iter().filter_map(|object| namespace::of_object(object)).collect();
 
     for name in namespaces {
-        if let Some(policy) = binding_policy(before, name) {
+        if let Some(policy) = policy_if_tenant_acts(before, name) {
             policy::check_footprint(
                 name,
                 policy,
@@ -196,6 +197,7 @@ fn check_workloads(before: &State, after: &State, op: &Op) -> Result<(), Refusal
         }
     }
 
+    // In a transaction, each refusal names the step that has caused it.
     blame(op, refusals)
 }
 
@@ -205,6 +207,7 @@ fn check_workload(before: &State, after: &State, workload: &Workload) -> Result<
     let old = before.workload(&workload.name).map(|old| &old.spec);
 
     let bytes = secret_bytes(after, &workload.spec);
+    // A workload that is over the limit already may stay so, but not grow.
     if bytes > TASK_SECRET_BYTES_MAX && old.is_none_or(|old| bytes > secret_bytes(before, old)) {
         let problem = format!(
             "each task of workload {} would get {} KiB of secrets and configs, but the fixed \
@@ -221,7 +224,7 @@ fn check_workload(before: &State, after: &State, workload: &Workload) -> Result<
     }
 
     // The policy comes first, because a conflict reveals another namespace's names.
-    if let Some(policy) = binding_policy(before, workload.name.namespace()) {
+    if let Some(policy) = policy_if_tenant_acts(before, workload.name.namespace()) {
         policy::check_workload(policy, old, workload)?;
     }
     conflicts::check(after, old, workload)
@@ -240,7 +243,7 @@ fn secret_bytes(state: &State, spec: &WorkloadSpec) -> usize {
 }
 
 /// Returns a namespace's policy, if that binds the author of the current command.
-fn binding_policy<'a>(state: &'a State, namespace: &str) -> Option<&'a NamespacePolicy> {
+fn policy_if_tenant_acts<'a>(state: &'a State, namespace: &str) -> Option<&'a NamespacePolicy> {
     state.is_tenant_acting().then(|| policy_of(state, namespace))
 }
 

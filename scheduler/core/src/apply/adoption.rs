@@ -154,9 +154,8 @@ impl<'a> Adoption<'a> {
         let Some(hold) = self.old.identity().hold() else { return };
         for (name, _) in self.ahead.clone() {
             let object = Change::Node(name.clone());
-            let Some(node) =
-                hold.reports.get(name).and_then(|report| self.reported_node(name, report))
-            else {
+            let rebuilt = hold.reports.get(name).and_then(|report| self.rebuild_node(name, report));
+            let Some(node) = rebuilt else {
                 self.note(
                     &object,
                     "ignored: its overlay IP is invalid or taken; its tasks will be stopped",
@@ -177,14 +176,20 @@ impl<'a> Adoption<'a> {
 
     /// Returns the record of a node that is ahead, and claims its overlay IP. Returns `None` if
     /// that IP is invalid or taken.
-    fn reported_node(&mut self, name: &NodeName, report: &HeldNode) -> Option<Node> {
+    fn rebuild_node(&mut self, name: &NodeName, report: &HeldNode) -> Option<Node> {
         let settings = report.assignment.node.clone()?;
         let now_ms = self.new.clock_ms;
+        // The log's record counts only if it has the same overlay IP, which it has claimed.
         let known = self.old.node(name).filter(|known| known.overlay_ip == settings.overlay_ip);
         if known.is_none() {
             let is_taken =
                 self.new.nodes.values().any(|other| other.overlay_ip == settings.overlay_ip);
-            if is_taken || !self.new.addresses.claim(settings.overlay_ip) {
+            if is_taken {
+                return None;
+            }
+
+            let is_claimed = self.new.addresses.claim(settings.overlay_ip);
+            if !is_claimed {
                 return None;
             }
         }

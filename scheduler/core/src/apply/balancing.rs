@@ -4,7 +4,7 @@
 use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
 use dray_model::{DesiredState, TaskId};
 
-use super::{stale, tasks};
+use super::{stale_assumption, tasks};
 use crate::command::Preemption;
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
@@ -19,10 +19,14 @@ pub(super) fn configure(
     quiet_hours: Option<&[QuietHours]>,
 ) -> OpResult {
     let old = state.balancer();
+    let quiet_hours = match quiet_hours {
+        Some(given) => given.first().cloned(),
+        None => old.quiet_hours.clone(),
+    };
     let new = BalancerSettings {
         mode: mode.unwrap_or(old.mode),
         eagerness: eagerness.unwrap_or(old.eagerness),
-        quiet_hours: quiet_hours.map_or(old.quiet_hours.as_ref(), <[_]>::first).cloned(),
+        quiet_hours,
     };
 
     let range = BalancerSettings::EAGERNESS;
@@ -46,8 +50,8 @@ pub(super) fn configure(
 /// wherever there is capacity.
 pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
     let Preemption { pending, node, victims } = preemption;
-    if !is_current(state, preemption) {
-        return Err(stale(format!("{pending} needs capacity on {node}")));
+    if !is_still_valid(state, preemption) {
+        return Err(stale_assumption(format!("{pending} needs capacity on {node}")));
     }
 
     let mode = state.balancer().mode;
@@ -69,7 +73,7 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
 
 /// Whether the pending task still needs room, and all victims still run on the node with a lower
 /// priority.
-fn is_current(state: &State, preemption: &Preemption) -> bool {
+fn is_still_valid(state: &State, preemption: &Preemption) -> bool {
     let Some(pending) = state.task(&preemption.pending) else { return false };
     let needs_room =
         state.is_waiting(pending) || state.node_of(pending).is_some_and(|node| node.draining);

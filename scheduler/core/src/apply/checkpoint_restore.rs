@@ -1,9 +1,11 @@
 //! Restores checkpoints, into their original task or as a new workload.
 
+use std::sync::Arc;
+
 use dray_model::checkpoint::CheckpointSubject;
 use dray_model::ids::{CheckpointName, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
-use dray_model::spec::{WorkloadKind, WorkloadSpec};
+use dray_model::spec::{Template, WorkloadKind, WorkloadSpec};
 use dray_model::{DesiredState, image};
 
 use super::namespaces::check_within;
@@ -23,19 +25,18 @@ pub(super) fn restore(
 ) -> OpResult {
     let checkpoint = restorable(state, name)?;
     let mut subject = checkpoint.subject.clone();
-    match as_workload {
-        None => restore_in_place(state, name, &subject),
-        Some(workload) => {
-            subject.spec.migration.allow_file_renumbering |= allow_file_renumbering;
-            if checkpoint.stats.had_locks && !subject.spec.migration.allow_file_renumbering {
-                let problem = "the task had file locks or open databases, and a copy's files get \
-                               other device numbers, which can corrupt the copy's data; accept \
-                               that with --allow-file-renumbering";
-                return Err(Refusal::invalid("as_workload", problem));
-            }
-            restore_as(state, name, subject, workload)
-        }
+    let Some(workload) = as_workload else { return restore_in_place(state, name, &subject) };
+
+    // Either the request or the checkpoint's own spec may allow it.
+    subject.spec.migration.allow_file_renumbering |= allow_file_renumbering;
+    if checkpoint.stats.had_locks && !subject.spec.migration.allow_file_renumbering {
+        let problem = "the task had file locks or open databases, and a copy's files get other \
+                       device numbers, which can corrupt the copy's data; accept that with \
+                       --allow-file-renumbering";
+        return Err(Refusal::invalid("as_workload", problem));
     }
+
+    restore_as(state, name, subject, workload)
 }
 
 /// Stops the original task if it is running, and marks it to be restored from the checkpoint at its
@@ -85,6 +86,7 @@ fn check_original_task(
     let refusal =
         |why: String| Refusal::CannotRestoreInPlace { name: name.clone(), task: id.clone(), why };
     let workload = &id.workload;
+
     let Some(found) = state.workload(workload) else {
         return Err(refusal(format!("workload {workload} no longer exists")));
     };
@@ -100,11 +102,21 @@ fn check_original_task(
         return Ok(());
     }
 
-    // A new digest under the same image name isn't visible in the manifest, so say that explicitly.
-    let current_image = current.map(|current| &current.container().image);
+    Err(refusal(describe_template_change(subject, current)))
+}
+
+/// Tells the user why a workload's `current` template doesn't fit a checkpoint.
+fn describe_template_change(
+    subject: &CheckpointSubject,
+    current: Option<&Arc<Template>>,
+) -> String {
+    let workload = &subject.task.workload;
     let checkpoint_image = &subject.spec.template.container().image;
     let image_name = image::name(checkpoint_image);
-    Err(refusal(match current_image {
+
+    match current.map(|current| &current.container().image) {
+        // A new digest under the same image name isn't visible in the manifest, so say that
+        // explicitly.
         Some(now) if now != checkpoint_image && image::name(now) == image_name => {
             format!("image {image_name} of workload {workload} has a different digest now")
         }
@@ -112,7 +124,7 @@ fn check_original_task(
             "the template of workload {workload} has changed; apply the manifest that the \
              checkpoint was taken with"
         ),
-    }))
+    }
 }
 
 /// Creates a workload with a single task that is restored from the checkpoint.

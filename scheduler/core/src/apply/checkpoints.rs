@@ -16,11 +16,12 @@ use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Node, Task};
 
 use super::admission::check_periodic_checkpoint;
 use super::namespaces::check_within;
+use super::stale_assumption;
 use crate::checkpoints::{chain, over_replicated};
 use crate::command::{CheckpointRequest, ImportedCheckpoint};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
-use crate::place::checkpointing::check;
+use crate::place::checkpointing::{self, CheckpointPlan};
 use crate::refusal::Refusal;
 use crate::state::State;
 
@@ -30,53 +31,70 @@ const FAILED_CHECKPOINTS_KEPT: usize = 20;
 
 /// Records a new checkpoint, which makes the task's node take it.
 pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult {
-    let checked = check(state, &request.task, request.base.as_ref())?;
-    let name = match &request.name {
-        Some(name) => {
-            check_within("name", name.as_str(), request.task.namespace())?;
-            check_name_unused(state, name)?
-        }
-        None => generate_name(state, &request.task),
-    };
+    let plan = checkpointing::check(state, &request.task, request.base.as_ref())?;
+    let name = choose_name(state, request)?;
+    let checkpoint = new_checkpoint(state, request, name.clone(), plan)?;
 
+    // The origin `Policy` covers all of the planner's checkpoints: periodic ones, and a drain's.
+    let is_periodic = request.origin == CheckpointOrigin::Policy && !checkpoint.is_by_drain();
+
+    // A periodic checkpoint must fit its namespace's limit on stored bytes. Nobody would see a
+    // refusal, so one that doesn't fit is recorded as failed.
+    if is_periodic && let Err(refusal) = check_periodic_checkpoint(state, &request.task) {
+        fail(state, checkpoint, &refusal.to_string());
+    } else {
+        let message = format!("{} on {}", request.task, checkpoint.node);
+        state.put_checkpoint(checkpoint);
+        state.info(&name, "Taking", message);
+    }
+
+    Ok(Reply::Checkpoint { name })
+}
+
+/// Returns the requested name if it is available, or a generated one if none is requested.
+fn choose_name(state: &State, request: &CheckpointRequest) -> Result<CheckpointName, Refusal> {
+    let Some(name) = &request.name else { return Ok(generate_name(state, &request.task)) };
+    check_within("name", name.as_str(), request.task.namespace())?;
+    check_name_unused(state, name)
+}
+
+/// Returns the record of a checkpoint that has yet to be taken.
+fn new_checkpoint(
+    state: &State,
+    request: &CheckpointRequest,
+    name: CheckpointName,
+    plan: CheckpointPlan,
+) -> Result<Checkpoint, Refusal> {
     let task = state.require_task(&request.task)?;
     let unknown_task = || Refusal::UnknownTask { task: request.task.clone() };
     let subject = subject(state, task, request.base.as_ref()).ok_or_else(unknown_task)?;
-    let now_ms = state.clock_ms();
-    let params = checked.params;
-    let freeze_timeout_ms = params.freeze_timeout_ms(params.on_timeout == OnTimeout::Force);
-    let message = format!("{} on {}", task.id, checked.node);
 
-    let checkpoint = Checkpoint {
-        name: name.clone(),
+    // As in a migration, the time for the freeze comes on top of the timeout.
+    let params = plan.params;
+    let may_be_forced = params.on_timeout == OnTimeout::Force;
+    let now_ms = state.clock_ms();
+    let deadline_ms = now_ms
+        .saturating_add(params.timeout_ms)
+        .saturating_add(params.freeze_timeout_ms(may_be_forced));
+
+    Ok(Checkpoint {
+        name,
         subject,
         phase: CheckpointPhase::Taking,
         failure: None,
         reason: request.origin,
-        node: checked.node,
+        node: plan.node,
         epoch: task.epoch,
         leave_running: request.leave_running,
         params,
-        deadline_ms: now_ms.saturating_add(params.timeout_ms).saturating_add(freeze_timeout_ms),
+        deadline_ms,
         created_ms: now_ms,
         file: None,
         stats: CheckpointStats::default(),
         needs: None,
         holders: BTreeSet::new(),
         deleted: false,
-    };
-
-    // A periodic checkpoint must fit its namespace's limit on stored bytes. Nobody would see a
-    // refusal, so one that doesn't fit is recorded as failed.
-    let is_periodic = request.origin == CheckpointOrigin::Policy && !checkpoint.is_by_drain();
-    if is_periodic && let Err(refusal) = check_periodic_checkpoint(state, &request.task) {
-        fail(state, checkpoint, &refusal.to_string());
-    } else {
-        state.put_checkpoint(checkpoint);
-        state.info(&name, "Taking", message);
-    }
-
-    Ok(Reply::Checkpoint { name })
+    })
 }
 
 /// Returns the checkpoint name if it is unused, and a refusal otherwise.
@@ -204,7 +222,7 @@ fn remove_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName)
 
 /// Removes surplus nodes from the holders of each checkpoint file that has more copies than it
 /// needs.
-pub(super) fn release(state: &mut State) -> OpResult {
+pub(super) fn release_surplus_files(state: &mut State) -> OpResult {
     for (name, holders) in over_replicated(state) {
         if let Some(checkpoint) = state.checkpoint(&name).cloned() {
             state.put_checkpoint(Checkpoint { holders, ..checkpoint });
@@ -330,7 +348,7 @@ pub(super) fn fail_of_task(state: &mut State, task: &TaskId, failure: &str) {
 pub(super) fn time_out(state: &mut State, name: &CheckpointName, failure: &str) -> OpResult {
     let checkpoint = existing(state, name)?;
     if checkpoint.phase != CheckpointPhase::Taking {
-        return Err(Refusal::Stale { what: format!("checkpoint {name} is in progress") });
+        return Err(stale_assumption(format!("checkpoint {name} is in progress")));
     }
     fail(state, checkpoint, failure);
     Ok(Reply::Done)
@@ -401,7 +419,8 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
     Ok(Reply::Checkpoint { name })
 }
 
-/// Returns the record of a checkpoint of which the log knows only a file on a node.
+/// Returns the record of a checkpoint of which the log knows only a file on a node. The fields that
+/// matter only while a checkpoint is being taken have placeholders.
 pub(super) fn checkpoint_of_file(
     name: &CheckpointName,
     subject: CheckpointSubject,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use dray_model::ids::NodeName;
 
-use super::stale;
+use super::stale_assumption;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::state::State;
@@ -16,7 +16,7 @@ use crate::witness::WitnessSets;
 /// leader has already checked that all members support the new version.
 pub(super) fn raise(state: &mut State, to: ClusterVersion) -> OpResult {
     if to != state.cluster_version().next() {
-        return Err(stale(format!("the next cluster version is {to}")));
+        return Err(stale_assumption(format!("the next cluster version is {to}")));
     }
     state.set_cluster_version(to);
     Ok(Reply::Done)
@@ -25,7 +25,7 @@ pub(super) fn raise(state: &mut State, to: ClusterVersion) -> OpResult {
 pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) -> OpResult {
     let known = members.iter().all(|name| state.node(name).is_some());
     if members.is_empty() || !known || state.witnesses().is_full() {
-        return Err(stale("the proposed witness set is valid".into()));
+        return Err(stale_assumption("the proposed witness set is valid".into()));
     }
 
     let entry = state.applied();
@@ -37,7 +37,7 @@ pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) 
 
 pub(super) fn prune_witness_sets(state: &mut State, since: u64) -> OpResult {
     if since > state.witnesses().since() {
-        return Err(stale(format!("log entry {since} chose a witness set")));
+        return Err(stale_assumption(format!("log entry {since} chose a witness set")));
     }
     state.edit_witnesses(|witness_sets| witness_sets.forget_before(since));
     Ok(Reply::Done)

@@ -49,19 +49,29 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
         })
         .collect();
 
-    // The first pass gives a node the slot of a task that it still has, since the node may have
-    // been ineligible for a while. The second gives free slots to the remaining nodes.
-    for find_slot in [existing_slot, free_slot] {
-        for node in &admitting {
-            if !slots.values().any(|name| *name == node.name)
-                && let Some(slot) = find_slot(state, workload, &slots, &node.name)
-            {
-                slots.insert(slot, node.name.clone());
-            }
+    // A node may have been ineligible for a while, so it first gets the slot of a task that it
+    // still has.
+    for node in &admitting {
+        if !has_slot(&slots, node)
+            && let Some(slot) = existing_slot(state, workload, &slots, &node.name)
+        {
+            slots.insert(slot, node.name.clone());
+        }
+    }
+
+    for node in &admitting {
+        if !has_slot(&slots, node)
+            && let Some(slot) = free_slot(state, workload, &slots, &node.name)
+        {
+            slots.insert(slot, node.name.clone());
         }
     }
 
     slots
+}
+
+fn has_slot(slots: &DaemonSlots, node: &Node) -> bool {
+    slots.values().any(|name| *name == node.name)
 }
 
 fn is_eligible(template: &Template, node: &Node) -> bool {

@@ -5,7 +5,7 @@ use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, VolumeReplica};
 
 use super::abort::abort_of_task;
-use super::stale;
+use super::stale_assumption;
 use super::volume_bases::{self, keep_or_discard};
 use super::volume_replicas::{existing_group, release_replicas, require_fresh_snapshot};
 use super::volumes::{detach, detach_with_warning, put_without_replicas};
@@ -18,7 +18,7 @@ use crate::volume_replication::{FailoverBlocker, VolumeGroup, counterpart};
 /// copies is lost.
 pub(super) fn fail_over(state: &mut State, task: &TaskId) -> OpResult {
     if !state.can_fail_over(task) {
-        return Err(stale(format!("{task} can fail over to its volume replicas")));
+        return Err(stale_assumption(format!("{task} can fail over to its volume replicas")));
     }
     force(state, task)
 }
@@ -39,16 +39,20 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     check_has_ended(state, task, primary).map_err(refuse)?;
 
     // Unless its node is lost and its lease has expired, the task may have written until now.
-    let last_write_ms = group.last_write_ms().unwrap_or(u64::MAX).min(state.clock_ms());
+    let now_ms = state.clock_ms();
+    let last_write_ms = group.last_write_ms().unwrap_or(now_ms).min(now_ms);
+
     // The machine is off, so even a task without a lease may be placed elsewhere.
     if primary.off {
         state.epoch_grants_mut().release(task);
     }
+
     // If the node comes back before the task is rescheduled, the task must not resume there on the
     // detached volumes.
     if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_exited(task)) {
         state.edit_task(task, |task| task.desired = DesiredState::Stop);
     }
+
     recover_volumes(state, task, last_write_ms);
     Ok(Reply::Done)
 }
@@ -87,16 +91,22 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
 
     let groups: Vec<_> = VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect();
     for volumes in groups {
-        if volumes[0].id.is_detached() {
+        // The volumes of a group belong to the same task, so the first stands for all.
+        let first = &volumes[0].id;
+        if first.is_detached() {
             put_without_replicas(state, volumes);
         } else {
             // The task may have kept writing, cut off from the cluster, until the machine was shut
             // down.
-            recover_volumes(state, &volumes[0].id.task, state.clock_ms());
+            recover_volumes(state, &first.task, state.clock_ms());
         }
     }
 
-    // Other nodes' volumes may have a copy on this node, or be due to move to it.
+    forget_copies_on(state, node);
+}
+
+/// Removes a node from the records of the volumes that have a copy on it, or are due to move to it.
+fn forget_copies_on(state: &mut State, node: &NodeName) {
     let referring_to_node: Vec<Volume> = state
         .volumes()
         .records()
@@ -126,33 +136,39 @@ fn recover_volumes(state: &mut State, slot: &TaskId, last_write_ms: u64) {
     let mut volumes = group.to_vec();
     let lost_node = group.first().node.clone();
     let Some(complete) = group.complete_replica().cloned() else {
-        return detach_with_warning(state, volumes);
+        // The task gets empty volumes when it is placed again.
+        detach_with_warning(state, volumes);
+        return;
     };
 
-    let data_loss = if complete.in_sync {
-        "no writes were lost".to_owned()
-    } else {
-        let lag = humantime::format_duration(VolumeGroup::lag(&complete, last_write_ms));
-        format!("the last {lag} of writes are missing")
-    };
-
-    let promoted: Vec<Volume> =
+    let data_loss = describe_data_loss(&complete, last_write_ms);
+    let new_primaries: Vec<Volume> =
         volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
+
     // The old records are kept under new names, without the copies that have become primaries.
     for volume in &mut volumes {
         forget_copy(volume, &complete.node);
     }
-    let kept = detach(state, volumes);
+    let detached_ids = detach(state, volumes);
 
-    for (volume, kept) in promoted.into_iter().zip(kept) {
+    for (volume, detached_id) in new_primaries.into_iter().zip(detached_ids) {
         let message = format!(
             "failed over to the replica on {}: {data_loss}; the data on {lost_node} is kept as \
-             volume {kept}",
+             volume {detached_id}",
             volume.node
         );
         state.warn(&volume.id, "FailedOver", message);
         state.put_volume(Volume { created_ms: state.clock_ms(), ..volume });
     }
+}
+
+fn describe_data_loss(replica: &VolumeReplica, last_write_ms: u64) -> String {
+    if replica.in_sync {
+        return "no writes were lost".to_owned();
+    }
+
+    let lag = humantime::format_duration(VolumeGroup::lag(replica, last_write_ms));
+    format!("the last {lag} of writes are missing")
 }
 
 /// Returns the volume's record after a failover: its replica that corresponds to `complete` becomes
@@ -183,7 +199,7 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     let is_replica_ready =
         group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
     if !is_replica_ready || !group.is_idle() || !group.must_leave() {
-        return Err(stale(format!("volume {id} is ready to leave its node")));
+        return Err(stale_assumption(format!("volume {id} is ready to leave its node")));
     }
 
     // If the workload asks for replicas, the old primary becomes the replica, and is in sync.
@@ -192,12 +208,14 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     for mut volume in group.to_vec() {
         let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
         state.info(&volume.id, "Migrated", format!("from {} to {node}", volume.node));
-        let mut volume =
-            if is_replicated { demote(state, volume, true) } else { abandon(state, volume) };
-        volume.node = node;
-        volume.dir = dir;
-        volume.destination = None;
-        state.put_volume(volume);
+
+        let volume = if is_replicated {
+            let in_sync = true;
+            demote_primary(state, volume, in_sync)
+        } else {
+            release_all_copies(state, volume)
+        };
+        state.put_volume(Volume { node, dir, destination: None, ..volume });
     }
 
     Ok(Reply::Done)
@@ -205,7 +223,7 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
 
 /// Records that a task's volumes are now on the target node of a committed migration. If the target
 /// held their replicas, the source's copies become the replicas.
-pub(super) fn follow_task(state: &mut State, migration: &Migration) {
+pub(super) fn move_volumes_to_target(state: &mut State, migration: &Migration) {
     let node = &migration.target;
     let volumes: Vec<Volume> = state.carried_volumes(&migration.task).cloned().collect();
     let meets_replica =
@@ -215,7 +233,8 @@ pub(super) fn follow_task(state: &mut State, migration: &Migration) {
         forget_copy(&mut volume, node);
 
         let volume = if meets_replica {
-            demote(state, volume, false)
+            let in_sync = false;
+            demote_primary(state, volume, in_sync)
         } else {
             release_primary(state, volume)
         };
@@ -231,7 +250,7 @@ fn forget_copy(volume: &mut Volume, node: &NodeName) {
 }
 
 /// Turns a volume's up-to-date primary copy into its only replica. The caller sets the new primary.
-fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
+fn demote_primary(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
     let node = volume.node.clone();
     let dir = volume.dir.clone();
     let replica = Some(VolumeReplica { node, dir, at_ms: Some(state.clock_ms()), in_sync });
@@ -239,7 +258,7 @@ fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
 }
 
 /// Gives up a volume's primary and replicas. The caller sets the new primary.
-fn abandon(state: &mut State, volume: Volume) -> Volume {
+fn release_all_copies(state: &mut State, volume: Volume) -> Volume {
     let volume = release_primary(state, volume);
     release_replicas(state, volume)
 }
@@ -255,42 +274,52 @@ fn release_primary(state: &mut State, mut volume: Volume) -> Volume {
 pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> OpResult {
     let group = existing_group(state, id)?;
     let node = state.require_node(to)?;
+
     // A request for the node that the volumes are already on cancels any pending move.
-    let destination = Some(to.clone()).filter(|to| *to != group.first().node);
-    let refuse = |why: String| Err(Refusal::VolumeUnavailable { id: id.clone(), why });
-    if destination.is_some() {
-        if !group.is_idle() && group.task().is_some_and(|task| task.desired == DesiredState::Run) {
-            return refuse(format!(
-                "is in use; run `clusterctl migrate {:#} --to {to}` to migrate it with its task, \
-                 or scale the workload to 0 first",
-                id.task
-            ));
+    if *to == group.first().node {
+        for volume in group.to_vec() {
+            state.put_volume(Volume { destination: None, replication_error: None, ..volume });
         }
-
-        if !state.is_ready(&group.first().node) {
-            return Err(Refusal::VolumeNodeLost {
-                id: id.clone(),
-                node: group.first().node.clone(),
-            });
-        }
-
-        if !node.is_schedulable() || !group.fits(node) {
-            return refuse(format!(
-                "can't be moved to {to}: the node is lost, cordoned or has insufficient disk \
-                 capacity"
-            ));
-        }
+        return Ok(Reply::Done);
     }
 
+    check_can_move(state, id, &group, node)?;
     for volume in group.to_vec() {
-        let volume =
-            if destination.is_some() { require_fresh_snapshot(state, volume) } else { volume };
-        state.put_volume(Volume {
-            destination: destination.clone(),
-            replication_error: None,
-            ..volume
-        });
+        let volume = require_fresh_snapshot(state, volume);
+        let destination = Some(to.clone());
+        state.put_volume(Volume { destination, replication_error: None, ..volume });
     }
 
     Ok(Reply::Done)
+}
+
+/// Checks that the volume `id` and the rest of its `group` can move to the node `target`.
+fn check_can_move(
+    state: &State,
+    id: &VolumeId,
+    group: &VolumeGroup<'_>,
+    target: &Node,
+) -> Result<(), Refusal> {
+    let refuse = |why: String| Err(Refusal::VolumeUnavailable { id: id.clone(), why });
+    let to = &target.name;
+    if !group.is_idle() && group.task().is_some_and(|task| task.desired == DesiredState::Run) {
+        return refuse(format!(
+            "is in use; run `clusterctl migrate {:#} --to {to}` to migrate it with its task, or \
+             scale the workload to 0 first",
+            id.task
+        ));
+    }
+
+    let source = &group.first().node;
+    if !state.is_ready(source) {
+        return Err(Refusal::VolumeNodeLost { id: id.clone(), node: source.clone() });
+    }
+
+    if !target.is_schedulable() || !group.fits(target) {
+        return refuse(format!(
+            "can't be moved to {to}: the node is lost, cordoned or has insufficient disk capacity"
+        ));
+    }
+
+    Ok(())
 }

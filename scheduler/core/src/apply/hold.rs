@@ -1,17 +1,18 @@
 //! Puts a cluster whose Raft log has lost entries on hold: all changes are refused until an
 //! operator resumes it. See [`crate::admission`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dray_model::{LogMismatch, LogPosition, NodeName};
 
 use super::abort::abort_where;
 use super::adoption::adopt;
-use super::{daemons, stale, users};
+use super::{daemons, stale_assumption, users};
 use crate::command::Op;
 use crate::outcome::{Difference, OpResult, Reply};
 use crate::refusal::Refusal;
-use crate::state::{HeldNode, State};
+use crate::state::{HeldNode, MigrationResult, State};
 
 /// Size of the id range of each Raft log generation; a new generation starts when the cluster
 /// resumes from an older log. Generation N allocates fencing epochs and migration ids from N times
@@ -27,9 +28,9 @@ const REPORTED_VOLUMES_MAX: usize = 2_000;
 /// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users
 /// can still inspect tasks and export their data, and admins can revoke access that the old log has
 /// brought back.
-pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
+pub(super) fn check_not_blocked(state: &State, op: &Op) -> Result<(), Refusal> {
     if matches!(op, Op::IfMatch { .. } | Op::Transaction { .. }) {
-        return op.nested().iter().try_for_each(|step| check_allows(state, step));
+        return op.nested().iter().try_for_each(|step| check_not_blocked(state, step));
     }
 
     let is_harmless = users::is_about_user(op)
@@ -55,7 +56,7 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
 pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> OpResult {
     let Err(mismatch @ LogMismatch::Behind { .. }) = state.identity().check_contains(Some(&seen))
     else {
-        return Err(stale(format!("{node} is ahead of the log")));
+        return Err(stale_assumption(format!("{node} is ahead of the log")));
     };
 
     let now_ms = state.clock_ms();
@@ -83,7 +84,7 @@ pub fn plan_record_held_node(state: &State, node: &NodeName, report: HeldNode) -
 }
 
 /// Records a node's report to a cluster that is on hold, for adoption when the cluster resumes.
-pub(super) fn record(state: &mut State, node: &NodeName, report: &HeldNode) -> OpResult {
+pub(super) fn record_report(state: &mut State, node: &NodeName, report: &HeldNode) -> OpResult {
     // The log position of the node's assignment, if this log lacks it.
     let missing_position =
         match state.identity().check_contains(report.assignment.position.as_ref()) {
@@ -97,6 +98,7 @@ pub(super) fn record(state: &mut State, node: &NodeName, report: &HeldNode) -> O
     let index = state.applied();
     let hold = state.identity_mut().hold_mut().ok_or(Refusal::ClusterNotOnHold)?;
     *hold.report_counts.entry(node.clone()).or_default() += 1;
+    // The new etag fails a resume by an admin who hasn't seen this report.
     hold.etag = index;
     hold.reports.insert(node.clone(), Arc::new(report));
 
@@ -123,17 +125,14 @@ pub(super) fn resume(
 
     let missing_nodes = state.missing_nodes();
     if !missing_nodes.is_empty() && !ignore_missing_nodes {
-        let named: Vec<&str> =
-            missing_nodes.iter().map(NodeName::as_str).take(NODES_NAMED_MAX).collect();
-        let more = if named.len() < missing_nodes.len() { " and others" } else { "" };
-        return Err(Refusal::NodesMissing { nodes: named.join(", ") + more });
+        return Err(Refusal::NodesMissing { nodes: name_first_nodes(&missing_nodes) });
     }
 
     // Adoption needs a state without undecided migrations, so abort all of them. It reopens those
     // that a node has seen committed.
     abort_where(
         state,
-        crate::state::MigrationResult::Cancelled,
+        MigrationResult::Cancelled,
         "the cluster was resumed from an old log",
         |_| true,
     );
@@ -154,6 +153,12 @@ pub(super) fn resume(
     }
 
     Ok(Reply::Resumed { differences, missing_nodes, etag })
+}
+
+fn name_first_nodes(nodes: &BTreeSet<NodeName>) -> String {
+    let named: Vec<&str> = nodes.iter().map(NodeName::as_str).take(NODES_NAMED_MAX).collect();
+    let more = if named.len() < nodes.len() { " and others" } else { "" };
+    named.join(", ") + more
 }
 
 #[cfg(test)]

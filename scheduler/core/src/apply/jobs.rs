@@ -13,7 +13,7 @@ use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::job::{JobRun, RUNS_KEPT};
 use dray_model::update::TaskFailure;
 
-use super::stale;
+use super::stale_assumption;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
@@ -63,7 +63,7 @@ fn due(state: &State, name: &WorkloadName, due_ms: u64) -> Result<Workload, Refu
     let workload = state.require_workload(name)?.clone();
     let is_due =
         workload.spec.cron.is_some() && !workload.deleting && workload.scheduled_ms < due_ms;
-    if is_due { Ok(workload) } else { Err(stale(format!("a run of {name} is due"))) }
+    if is_due { Ok(workload) } else { Err(stale_assumption(format!("a run of {name} is due"))) }
 }
 
 /// Finishes a job run, because all its tasks succeeded or one failed permanently.
@@ -75,7 +75,7 @@ pub(super) fn finish_run(
 ) -> OpResult {
     let mut workload = state.require_workload(name)?.clone();
     if workload.revision != revision || !workload.has_active_run() || workload.deleting {
-        return Err(stale(format!("run {revision} of {name} is active")));
+        return Err(stale_assumption(format!("run {revision} of {name} is active")));
     }
 
     let now_ms = state.clock_ms();

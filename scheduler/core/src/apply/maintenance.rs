@@ -6,12 +6,13 @@ use dray_model::ids::NodeName;
 use dray_model::maintenance::{Maintenance, MaintenancePhase, MaintenanceSpec, MaintenanceStep};
 use dray_model::node::PlannedOutage;
 
-use super::{nodes, stale};
+use super::{draining, stale_assumption};
 use crate::command::MaintenanceChange;
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
 
+/// Applies a user's or the leader's change to the cluster's one maintenance.
 pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult {
     let next = match change {
         MaintenanceChange::Start { .. } if state.open_maintenance().is_some() => {
@@ -49,7 +50,7 @@ fn require_running(state: &State, attempt: u64) -> Result<Maintenance, Refusal> 
         Some(open) if open.attempt == attempt && open.phase == MaintenancePhase::Running => {
             Ok(open.clone())
         }
-        _ => Err(stale("the maintenance is running, at the same step".into())),
+        _ => Err(stale_assumption("the maintenance is running, at the same step".into())),
     }
 }
 
@@ -67,15 +68,15 @@ fn start(
     nodes: &[NodeName],
 ) -> Result<Maintenance, Refusal> {
     for node in nodes.iter() {
-        state.require_node(node).map(drop)?;
+        state.require_node(node)?;
     }
 
     if nodes.is_empty() {
         return Err(refusal("no node is selected"));
     }
 
-    state.info(&object(), "MaintenanceStarted", format!("nodes: {}", nodes.len()));
-    // `begin` fills in the times and the attempt.
+    state.info(&cluster_object(), "MaintenanceStarted", format!("nodes: {}", nodes.len()));
+    // `enter_step` fills in the times and the attempt.
     let maintenance = Maintenance {
         spec: spec.clone(),
         started_ms: state.clock_ms(),
@@ -92,14 +93,14 @@ fn start(
         drained: BTreeSet::new(),
     };
 
-    Ok(begin(state, maintenance, MaintenanceStep::Waiting))
+    Ok(enter_step(state, maintenance, MaintenanceStep::Waiting))
 }
 
 fn pause(state: &mut State, open: Maintenance, why: &str) -> Maintenance {
     if open.phase != MaintenancePhase::Running {
         return open;
     }
-    state.info(&object(), "MaintenancePaused", why);
+    state.info(&cluster_object(), "MaintenancePaused", why);
     Maintenance { phase: MaintenancePhase::Paused, message: why.into(), ..open }
 }
 
@@ -113,6 +114,7 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     let has_failed = open.phase == MaintenancePhase::Failed;
     let step = open.step;
     let attempt = open.attempt;
+
     // If somebody has uncordoned the node meanwhile, it may have tasks again, so its turn starts
     // over. That is unnecessary once its command and reboot are done.
     let node = open.current().and_then(|name| state.node(name));
@@ -128,10 +130,10 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
         state.edit_node(name, |node| node.draining_since_ms = now_ms);
     }
 
-    state.info(&object(), "MaintenanceResumed", "resumed by a user");
+    state.info(&cluster_object(), "MaintenanceResumed", "resumed by a user");
     let next_step = if starts_over { MaintenanceStep::Waiting } else { step };
     let mut resumed =
-        begin(state, Maintenance { phase: MaintenancePhase::Running, ..open }, next_step);
+        enter_step(state, Maintenance { phase: MaintenancePhase::Running, ..open }, next_step);
     // An agent runs a command once per attempt, so keeping the attempt keeps it from running again.
     if !has_failed && !starts_over {
         resumed.attempt = attempt;
@@ -147,10 +149,14 @@ fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
         matches!(open.step, MaintenanceStep::Draining | MaintenanceStep::Connections);
     end_outage(state, &open);
     if is_untouched {
-        release(state, &open);
+        return_to_service(state, &open);
     }
 
-    state.info(&object(), "MaintenanceCanceled", format!("nodes left: {}", open.pending.len()));
+    state.info(
+        &cluster_object(),
+        "MaintenanceCanceled",
+        format!("nodes left: {}", open.pending.len()),
+    );
     let stays = open.current().filter(|node| state.node(node).is_some_and(|node| node.cordoned));
     let message = stays.map(|node| {
         format!("{node} is still cordoned; run `clusterctl uncordon {node}` when it is healthy")
@@ -161,25 +167,27 @@ fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
 /// Starts the current node's next step. If it has none left, or the node has been deleted, finishes
 /// its turn.
 fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, Refusal> {
-    let name = running.current().cloned().ok_or_else(|| stale("a node is left".into()))?;
-    let (Some(step), Some(node)) = (running.next_step(), state.node(&name).cloned()) else {
+    let name =
+        running.current().cloned().ok_or_else(|| stale_assumption("a node is left".into()))?;
+    let (Some(next_step), Some(node)) = (running.next_step(), state.node(&name).cloned()) else {
         return Ok(finish_node(state, running, &name));
     };
 
-    match step {
+    match next_step {
         MaintenanceStep::Draining => {
             running.was_cordoned = node.cordoned;
             let ready = state.tasks_on(&name).filter(|task| task.observed.is_ready());
             running.drained = ready.map(|task| task.id.clone()).collect();
-            nodes::drain(state, &name)?;
+            draining::drain(state, &name)?;
             state.edit_node(&name, |node| {
                 node.outage = Some(PlannedOutage { allow_stop: running.spec.allow_stop })
             });
         }
+        // Somebody has uncordoned the node meanwhile, so it may have tasks again.
         MaintenanceStep::Command | MaintenanceStep::Rebooting if !node.draining => {
-            return Err(stale(format!("{name} is drained")));
+            return Err(stale_assumption(format!("{name} is drained")));
         }
-        MaintenanceStep::Returning => release(state, &running),
+        MaintenanceStep::Returning => return_to_service(state, &running),
         MaintenanceStep::Rebooting => running.boot_id = node.info.boot_id,
         MaintenanceStep::Waiting
         | MaintenanceStep::Connections
@@ -187,7 +195,7 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
         | MaintenanceStep::Recovering => {}
     }
 
-    Ok(begin(state, running, step))
+    Ok(enter_step(state, running, next_step))
 }
 
 /// Ends a node's turn, and the whole maintenance if that node was the last.
@@ -198,13 +206,18 @@ fn finish_node(state: &mut State, mut running: Maintenance, name: &NodeName) -> 
     running.pending.remove(name);
     if running.pending.is_empty() {
         running.phase = MaintenancePhase::Completed;
-        state.info(&object(), "MaintenanceCompleted", format!("nodes: {}", running.nodes.len()));
+        state.info(
+            &cluster_object(),
+            "MaintenanceCompleted",
+            format!("nodes: {}", running.nodes.len()),
+        );
     }
 
-    begin(state, running, MaintenanceStep::Waiting)
+    enter_step(state, running, MaintenanceStep::Waiting)
 }
 
-fn begin(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Maintenance {
+/// Starts a step, as a new attempt that is numbered by the current log index.
+fn enter_step(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Maintenance {
     let since_ms = state.clock_ms();
     let attempt = state.applied();
     Maintenance {
@@ -217,14 +230,15 @@ fn begin(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Main
     }
 }
 
-fn release(state: &mut State, maintenance: &Maintenance) {
+/// Ends the current node's outage, and uncordons it unless it is to stay cordoned.
+fn return_to_service(state: &mut State, maintenance: &Maintenance) {
     end_outage(state, maintenance);
 
     if !maintenance.was_cordoned
         && let Some(name) = maintenance.current()
         && state.node(name).is_some_and(|node| !node.deleting)
     {
-        let _exists = nodes::uncordon(state, name);
+        let _exists = draining::uncordon(state, name);
     }
 }
 
@@ -248,7 +262,7 @@ fn end_outage(state: &mut State, maintenance: &Maintenance) {
     }
 }
 
-fn object() -> String {
+fn cluster_object() -> String {
     "cluster".into()
 }
 

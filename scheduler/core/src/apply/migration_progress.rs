@@ -13,7 +13,7 @@ use crate::state::{MigrationResult, State};
 
 /// Applies a node's report about a migration: merges its statistics, and acts on the milestone. The
 /// report is ignored unless `node` really is the side that it claims to be.
-pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
+pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &MigrationReport) {
     let Some(mut migration) = state.migration(report.migration).cloned() else { return };
     let expected_reporter = match report.side {
         Side::Source => &migration.source,
@@ -23,11 +23,22 @@ pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationRep
         return;
     }
 
-    if migration.stats.merge(&report.stats) {
+    let has_new_stats = migration.stats.merge(&report.stats);
+    if has_new_stats {
         migration.stats.bound();
         state.put_migration(migration.clone());
     }
 
+    apply_milestone(state, migration, node, report);
+}
+
+/// Acts on the milestone in a report from `node`, which is one side of `migration`.
+fn apply_milestone(
+    state: &mut State,
+    migration: Migration,
+    node: &NodeName,
+    report: &MigrationReport,
+) {
     match (report.side, &report.milestone) {
         (Side::Target, Milestone::Prepared) => advance(state, migration, MigrationPhase::Prepared),
         (Side::Source, Milestone::PreCopy) => advance(state, migration, MigrationPhase::PreCopy),
@@ -49,12 +60,8 @@ pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationRep
         (Side::Target, Milestone::Filled) => finish_postcopy(state, &migration),
         (Side::Source, Milestone::Cleaned) => mark_source_cleaned(state, migration),
         (Side::Source | Side::Target, Milestone::Failed { failure }) => {
-            abort_undecided(
-                state,
-                migration.id,
-                MigrationResult::Failed,
-                &with_node_prefix(&migration, node, failure),
-            );
+            let failure = with_node_prefix(&migration, node, failure);
+            abort_undecided(state, migration.id, MigrationResult::Failed, &failure);
         }
         // Nothing waits for a target that cleans up after an abort. The remaining milestones are
         // the other side's to report.
@@ -146,17 +153,18 @@ fn commit(state: &mut State, mut migration: Migration) {
         return;
     }
 
+    // An earlier migration of the task may still wait for its target.
+    cancel_target_work(state, &task.id);
+    super::failover::move_volumes_to_target(state, &migration);
+
     let epoch = migration.epoch.next();
+    let workload = state.workload(&task.id.workload);
+    let policy = workload.map_or(NodeLossPolicy::Wait, |workload| workload.spec.node_loss());
+    let lease_ms = workload.map_or(0, |workload| workload.spec.lease_ms());
+    state.epoch_grants_mut().assign(&task.id, epoch, policy, lease_ms);
+
     let id = migration.id;
     let target = migration.target.clone();
-    cancel_target_work(state, &task.id);
-
-    let policy =
-        state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
-    super::failover::follow_task(state, &migration);
-
-    let lease_ms = state.workload(&task.id.workload).map_or(0, |workload| workload.spec.lease_ms());
-    state.epoch_grants_mut().assign(&task.id, epoch, policy, lease_ms);
     let message = format!(
         "from {} to {target}, epoch {epoch}; {id}: {}",
         migration.source,
@@ -166,7 +174,7 @@ fn commit(state: &mut State, mut migration: Migration) {
 
     // Write the migration first: that frees the reservation that the task then takes.
     state.put_migration(migration);
-    let observed = running(&task, state.clock_ms());
+    let observed = running_status(&task, state.clock_ms());
     state.put_task(Task {
         node: Some(target),
         epoch,
@@ -179,7 +187,7 @@ fn commit(state: &mut State, mut migration: Migration) {
 
 /// The status of a task after migration: running, with its restart count, last exit and readiness
 /// preserved.
-fn running(task: &Task, now_ms: u64) -> TaskStatus {
+fn running_status(task: &Task, now_ms: u64) -> TaskStatus {
     let since_ms =
         if task.observed.phase == TaskPhase::Running { task.observed.since_ms } else { now_ms };
     let message = if task.observed.unready { task.observed.message.clone() } else { String::new() };

@@ -8,7 +8,7 @@ use dray_model::spec::MigrationOverrides;
 use dray_model::{Migration, MigrationPhase, MigrationReason};
 
 use super::abort::abort_undecided;
-use super::{stale, volume_bases};
+use super::{stale_assumption, volume_bases};
 use crate::command::{PlannedMigration, RebalanceTrigger};
 use crate::migration_group::{self, LimitScope, can_start, may_be_extended, may_be_forced};
 use crate::outcome::OpResult;
@@ -19,6 +19,15 @@ use crate::place::{
 };
 use crate::refusal::Refusal;
 use crate::state::{MigrationResult, State};
+
+/// A migration that has passed its checks, and is about to be stored.
+struct NewMigration<'a> {
+    id: MigrationId,
+    group: Option<GroupId>,
+    task: &'a TaskId,
+    feasible: FeasibleMigration,
+    reason: &'a MigrationReason,
+}
 
 /// Creates a migration for each task: reserves capacity on the target nodes and marks the tasks as
 /// migrating. The migrations stay queued until the leader's planner starts them.
@@ -33,17 +42,18 @@ pub(super) fn create(
         return Err(Refusal::invalid("tasks", "must not be empty"));
     }
 
+    let checked = check_migrations(ClusterSnapshot::new(state), tasks, overrides, selection)?;
+
     let mut group = None;
     let mut ids = Vec::new();
-    for (task, feasible) in
-        check_migrations(ClusterSnapshot::new(state), tasks, overrides, selection)?
-    {
+    for (task, feasible) in checked {
         let id = state.next_migration();
-        if tasks.len() > 1 {
-            // The group takes its first member's id, which makes it unique.
-            group.get_or_insert(GroupId(id.0));
+        // Several tasks form a group. It takes its first member's id, which makes it unique.
+        if tasks.len() > 1 && group.is_none() {
+            group = Some(GroupId(id.0));
         }
-        request(state, (id, group), &task, feasible, reason)?;
+
+        put_requested(state, NewMigration { id, group, task: &task, feasible, reason })?;
         ids.push(id);
     }
 
@@ -61,7 +71,7 @@ pub(super) fn rebalance(
 ) -> OpResult {
     let is_automatic = trigger == RebalanceTrigger::Automatic;
     if is_automatic && !state.balancer().mode.migrates() {
-        return Err(stale("the balancer is on".into()));
+        return Err(stale_assumption("the balancer is on".into()));
     }
 
     let mut ids = Vec::new();
@@ -69,13 +79,13 @@ pub(super) fn rebalance(
         let planned = MigrationRequest { target: Some(target), ..MigrationRequest::new(task) };
         if let Ok(feasible) = check_migration(&ClusterSnapshot::new(state), planned) {
             let id = state.next_migration();
-            request(state, (id, None), task, feasible, reason)?;
+            put_requested(state, NewMigration { id, group: None, task, feasible, reason })?;
             ids.push(id);
         }
     }
 
     if is_automatic && ids.is_empty() {
-        return Err(stale("the planned migrations are possible".into()));
+        return Err(stale_assumption("the planned migrations are possible".into()));
     }
 
     Ok(Reply::Migrations { ids })
@@ -83,13 +93,8 @@ pub(super) fn rebalance(
 
 /// Stores a new migration in the phase `Requested`, and links its task to it. Reserves what the
 /// target needs for a commit: the task's next fencing epoch, and a copy of each volume.
-fn request(
-    state: &mut State,
-    (id, group): (MigrationId, Option<GroupId>),
-    task: &TaskId,
-    feasible: FeasibleMigration,
-    reason: &MigrationReason,
-) -> Result<(), Refusal> {
+fn put_requested(state: &mut State, new: NewMigration<'_>) -> Result<(), Refusal> {
+    let NewMigration { id, group, task, feasible, reason } = new;
     let epoch = state.require_task(task)?.epoch;
     let message = format!("{task} from {} to {}: {reason}", feasible.source, feasible.target);
     state.epoch_grants_mut().reserve(task, epoch.next());
@@ -127,7 +132,8 @@ fn request(
     Ok(())
 }
 
-/// Starts a queued migration or migration group. Its timeout runs from now.
+/// Starts a queued migration or migration group. Its timeout runs from now. `limits` has each of
+/// its nodes' maximum number of concurrent migrations, and `link_limit` that between two nodes.
 pub(super) fn reserve(
     state: &mut State,
     id: MigrationId,
@@ -140,7 +146,7 @@ pub(super) fn reserve(
         LimitScope::Link(..) => link_limit.unwrap_or(u32::MAX),
     });
     if !is_next {
-        return Err(Refusal::Stale { what: format!("migration {id} is next in the queue") });
+        return Err(stale_assumption(format!("migration {id} is next in the queue")));
     }
 
     let now_ms = state.clock_ms();
@@ -158,7 +164,7 @@ pub(super) fn reserve(
 /// it.
 pub(super) fn extend(state: &mut State, id: MigrationId, progress_bytes: u64) -> OpResult {
     if !state.migration(id).is_some_and(|migration| may_be_extended(state, migration)) {
-        return Err(stale(format!("{id} can be extended")));
+        return Err(stale_assumption(format!("{id} can be extended")));
     }
 
     for mut member in migration_group::members_of(state, id).unwrap_or_default() {
@@ -178,7 +184,7 @@ pub(super) fn extend(state: &mut State, id: MigrationId, progress_bytes: u64) ->
 pub(super) fn force(state: &mut State, id: MigrationId) -> OpResult {
     let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
     if !may_be_forced(state, &members) {
-        return Err(Refusal::Stale { what: format!("{id} can be forced") });
+        return Err(stale_assumption(format!("{id} can be forced")));
     }
 
     let now_ms = state.clock_ms();

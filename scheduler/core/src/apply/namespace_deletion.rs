@@ -32,10 +32,12 @@ pub(super) fn delete(state: &mut State, object: StoredObject) -> OpResult {
     }
 
     let inside: Vec<_> = state.workloads_in(&name).map(|workload| workload.name.clone()).collect();
+    let with_volumes = false;
     for workload in inside {
-        workloads::delete(state, &workload, false)?;
+        workloads::delete(state, &workload, with_volumes)?;
     }
 
+    // This removes an empty namespace at once. Otherwise its last workload's removal does.
     finish_deletion(state, &name);
     Ok(Reply::Done)
 }
@@ -64,9 +66,8 @@ fn describe_data(state: &State, name: &str) -> Option<String> {
 /// Removes a deleted namespace once it has no workloads. Its secrets stay until then, for the tasks
 /// that are stopping.
 pub(super) fn finish_deletion(state: &mut State, name: &str) {
-    if !state.namespace(name).is_some_and(|object| object.deleting)
-        || state.workloads_in(name).next().is_some()
-    {
+    let is_deleting = state.namespace(name).is_some_and(|object| object.deleting);
+    if !is_deleting || state.workloads_in(name).next().is_some() {
         return;
     }
 

@@ -7,7 +7,7 @@
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{Volume, VolumeId};
 
-use super::{checkpoints, daemons, failover, images, migration_progress, trust};
+use super::{checkpoints, daemons, failover, images, migration_progress, stale_assumption, trust};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
@@ -75,7 +75,7 @@ fn owned_tasks(state: &State, name: &NodeName) -> Vec<TaskId> {
 pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     let node = state.require_node(name)?.clone();
     if !state.is_removable(&node) {
-        return Err(Refusal::Stale { what: format!("{name} is deleted and lost") });
+        return Err(stale_assumption(format!("{name} is deleted and lost")));
     }
 
     for task in owned_tasks(state, name) {

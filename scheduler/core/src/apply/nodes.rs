@@ -1,12 +1,10 @@
-//! Node lifecycle: registration, loss, labels, taints, cordoning and draining.
+//! Node lifecycle: registration, loss, labels, taints and probes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use dray_model::event::AgentWarning;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::maintenance::Maintenance;
-use dray_model::node::{DrainDeadline, LabelChanges, NodeInfo};
+use dray_model::node::{LabelChanges, NodeInfo};
 use dray_model::node_probe::{NodeFault, NodeProbe, ProbeFailures};
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 
@@ -14,9 +12,9 @@ use super::abort::abort_where;
 use super::checkpoint_restore::restore_after_reboot;
 use super::checkpoints::fail_where;
 use super::cluster_version::init_witnesses;
-use super::daemons;
 use super::volume_replicas::require_fresh_snapshot;
-use crate::outcome::{BlockedTask, OpResult, Reply};
+use super::{daemons, draining, stale_assumption};
+use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use crate::volume_replication::VolumeGroup;
@@ -81,50 +79,58 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     let name = old.name.clone();
     let has_rebooted = old.info.boot_id != info.boot_id;
     if has_rebooted {
-        abort_of_node(state, &name, "was rebooted");
+        abort_work_of_node(state, &name, "was rebooted");
     }
 
     let was_lost = old.liveness == Liveness::Lost;
-    let since_ms = if was_lost { state.clock_ms() } else { old.since_ms };
-    let mut node = Node {
-        info: info.clone(),
-        liveness: Liveness::Ready,
-        since_ms,
-        off: false,
-        expired_lease_ms: 0,
-        ..old.clone()
-    };
-    node.relabel();
-    node.unprobed |= has_rebooted;
-
-    if has_rebooted || was_lost {
-        // The machine may have been repaired, which its probes need time to show.
-        for fault in node.faults.values_mut() {
-            fault.since_ms = state.clock_ms();
-        }
-    }
-
+    let mut node = ready_again(&old, info, state.clock_ms());
     // A drain's deadline doesn't outlast a reboot.
-    let ended_deadline = node.drain_deadline.take_if(|_| has_rebooted);
+    let ended_deadline = if has_rebooted { node.drain_deadline.take() } else { None };
     if node != old {
         state.put_node(node);
     }
 
     if was_lost {
         state.info(&name, "Ready", "node is ready again");
-        announce_isolated(state);
+        announce_isolation(state);
     }
 
     set_silent(state, &name, false);
     if has_rebooted {
         restore_after_reboot(state, &name);
         record_reboot(state, &old);
+        resync_replicas_on(state, &name);
     }
 
     // A node that was cordoned only for its own shutdown accepts tasks again.
     if ended_deadline.is_some_and(|deadline| deadline.ends_at_boot) && !old.deleting {
-        let _exists = uncordon(state, &name);
+        let _exists = draining::uncordon(state, &name);
     }
+}
+
+/// Returns the record of a known node that has registered again, with the description `info`.
+fn ready_again(old: &Node, info: &NodeInfo, now_ms: u64) -> Node {
+    let has_rebooted = old.info.boot_id != info.boot_id;
+    let was_lost = old.liveness == Liveness::Lost;
+    let mut node = Node {
+        info: info.clone(),
+        liveness: Liveness::Ready,
+        since_ms: if was_lost { now_ms } else { old.since_ms },
+        off: false,
+        expired_lease_ms: 0,
+        unprobed: old.unprobed || has_rebooted,
+        ..old.clone()
+    };
+    node.relabel();
+
+    if has_rebooted || was_lost {
+        // The machine may have been repaired, which its probes need time to show.
+        for fault in node.faults.values_mut() {
+            fault.since_ms = now_ms;
+        }
+    }
+
+    node
 }
 
 /// Counts a restart for each task that a reboot has ended, so that none stays ready.
@@ -152,11 +158,13 @@ fn record_reboot(state: &mut State, node: &Node) {
             task.observed.message = format!("{} has rebooted", node.name);
         });
     }
+}
 
-    // The machine may have a new disk, so the replicas on it no longer count as in sync. That is
-    // done only where the volume's own node is ready to send them again.
+/// Stops counting the replicas on a rebooted node as in sync, because it may have a new disk. That
+/// is done only where the volume's own node is ready to send them again.
+fn resync_replicas_on(state: &mut State, name: &NodeName) {
     let replicated_here: Vec<_> = VolumeGroup::all(state)
-        .filter(|group| group.is_in_sync() && group.replica_node() == Some(&node.name))
+        .filter(|group| group.is_in_sync() && group.replica_node() == Some(name))
         .filter(|group| state.is_ready(&group.first().node))
         .flat_map(|group| group.to_vec())
         .collect();
@@ -173,7 +181,7 @@ fn join(state: &mut State, name: &NodeName, info: &NodeInfo) -> Result<(), Refus
     state.put_node(Node::new(name.clone(), info.clone(), overlay_ip, now_ms));
     stop_tasks_of_predecessor(state, name);
     init_witnesses(state, name);
-    announce_isolated(state);
+    announce_isolation(state);
     state.info(name, "Registered", format!("node registered with overlay IP {overlay_ip}"));
     Ok(())
 }
@@ -202,7 +210,7 @@ pub(super) fn check_session(state: &State, name: &NodeName, session: u64) -> Res
 /// *source* is gone before the target was prepared, nothing was sent, so the migration is aborted
 /// too. After that the source may already have sent everything, so the target decides by requesting
 /// the commit or reporting a failure. The freeze timeout bounds that wait.
-fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
+fn abort_work_of_node(state: &mut State, name: &NodeName, failure: &str) {
     fail_where(state, &format!("{name} {failure}"), |checkpoint| checkpoint.node == *name);
     abort_where(
         state,
@@ -237,9 +245,9 @@ pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> OpR
     });
 
     state.warn(name, "Lost", "node stopped sending heartbeats");
-    abort_of_node(state, name, "is lost");
+    abort_work_of_node(state, name, "is lost");
     mark_unknown(state, name);
-    announce_isolated(state);
+    announce_isolation(state);
 
     Ok(Reply::Done)
 }
@@ -251,7 +259,7 @@ pub(super) fn expire_leases(
     lease_ms: u64,
 ) -> OpResult {
     if state.require_node(name)?.is_ready() || state.session(name).unwrap_or_default() != session {
-        return Err(Refusal::Stale { what: format!("{name} is lost") });
+        return Err(stale_assumption(format!("{name} is lost")));
     }
 
     state.edit_node(name, |node| node.expired_lease_ms = node.expired_lease_ms.max(lease_ms));
@@ -336,7 +344,7 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
 
         // Watchers must see that the tasks' readiness has changed.
         state.announce_tasks_on(name);
-        announce_isolated(state);
+        announce_isolation(state);
         if silent {
             state.warn(name, "Silent", "node is missing heartbeats; its lease is about to expire")
         } else {
@@ -369,7 +377,10 @@ pub(super) fn taint(
     remove: &BTreeSet<String>,
 ) -> OpResult {
     let node = state.require_node(name)?.clone();
-    let taints = &(&node.taints - remove) | add;
+    let mut taints = node.taints.clone();
+    taints.retain(|taint| !remove.contains(taint));
+    taints.extend(add.iter().cloned());
+
     if taints != node.taints {
         let listed = taints.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         state.info(
@@ -384,140 +395,20 @@ pub(super) fn taint(
     Ok(Reply::Done)
 }
 
-/// Keeps a node cordoned after its maintenance, or after the boot for which it has drained itself.
-fn keep_cordoned(state: &mut State, name: &NodeName) {
-    if let Some(open) = state.open_maintenance().filter(|open| open.current() == Some(name)) {
-        state.set_maintenance(Maintenance { was_cordoned: true, ..open.clone() });
-    }
-
-    if let Some(deadline) = state
-        .node(name)
-        .and_then(|node| node.drain_deadline)
-        .filter(|deadline| deadline.ends_at_boot)
-    {
-        state.edit_node(name, |node| {
-            node.drain_deadline = Some(DrainDeadline { ends_at_boot: false, ..deadline })
-        });
-    }
-}
-
-pub(super) fn cordon(state: &mut State, name: &NodeName) -> OpResult {
-    keep_cordoned(state, name);
-    if !state.require_node(name)?.cordoned {
-        state.edit_node(name, |node| node.cordoned = true);
-        state.info(name, "Cordoned", "node is unschedulable");
-    }
-    Ok(Reply::Done)
-}
-
-pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
-    if state.require_node(name)?.cordoned {
-        state.edit_node(name, |node| {
-            node.cordoned = false;
-            node.draining = false;
-            node.drain_deadline = None;
-            node.outage = None;
-            node.left_by_drain = None;
-            node.deleting = false;
-        });
-        daemons::reassign_slots(state);
-        state.info(name, "Uncordoned", "node is schedulable again");
-    }
-
-    Ok(Reply::Done)
-}
-
-/// Marks a node as draining, which makes the planner migrate its tasks.
-/// [`crate::place::plan_drain`] previews the result.
-pub(super) fn drain(state: &mut State, name: &NodeName) -> OpResult {
-    keep_cordoned(state, name);
-    start_draining(state, name)
-}
-
-fn start_draining(state: &mut State, name: &NodeName) -> OpResult {
-    if !state.require_node(name)?.draining {
-        let now_ms = state.clock_ms();
-        state.edit_node(name, |node| {
-            node.cordoned = true;
-            node.draining = true;
-            node.draining_since_ms = now_ms;
-        });
-
-        state.info(name, "Draining", "migrating tasks off the node");
-        let idle = VolumeGroup::on_node(state, name)
-            .filter(|group| group.is_idle() && group.has_replicas());
-        for volume in idle.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
-            state.put_volume(require_fresh_snapshot(state, volume));
-        }
-    }
-
-    Ok(Reply::Done)
-}
-
-/// Drains a node with a deadline. Tasks that an earlier drain has given up on are tried again.
-///
-/// `is_shutdown` means that the node itself asks for the drain, because its machine is shutting
-/// down. Otherwise a user asks.
-pub(super) fn drain_within(
-    state: &mut State,
-    name: &NodeName,
-    within: Duration,
-    is_shutdown: bool,
-) -> OpResult {
-    let node = state.require_node(name)?;
-    // The next boot uncordons a node that only its shutdown has cordoned. A repeated request finds
-    // the node cordoned by the first one, so it keeps that one's decision.
-    let ends_at_boot =
-        is_shutdown && node.drain_deadline.map_or(!node.cordoned, |earlier| earlier.ends_at_boot);
-    let now_ms = state.clock_ms();
-    let mut at_ms = now_ms.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
-
-    // A node can't postpone a user's deadline.
-    if is_shutdown
-        && let Some(earlier) = node.drain_deadline
-        && earlier.at_ms > now_ms
-    {
-        at_ms = at_ms.min(earlier.at_ms);
-    }
-
-    // Only a user's drain keeps the node cordoned afterwards. A shutdown must not, because a
-    // maintenance's own reboot is a shutdown too.
-    if !is_shutdown {
-        keep_cordoned(state, name);
-    }
-
-    start_draining(state, name)?;
-    state.edit_node(name, |node| {
-        node.draining_since_ms = now_ms;
-        node.drain_deadline = Some(DrainDeadline { at_ms, is_shutdown, ends_at_boot });
-    });
-
-    let why = if is_shutdown { "the machine is shutting down" } else { "the drain has a deadline" };
-    let left = humantime::format_duration(Duration::from_secs(within.as_secs()));
-    state.info(name, "DrainDeadline", format!("{why}: {left} left"));
-
-    Ok(Reply::Done)
-}
-
 /// Records which of a node's probes fail, with an event for each change.
 pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &ProbeFailures) {
     let Some(old_faults) = state.node(name).map(|node| node.faults.clone()) else { return };
 
     let mut faults = BTreeMap::new();
     for (probe, message) in failures {
-        let failing_since_ms = old_faults.get(probe).map(|fault| fault.since_ms);
-        if failing_since_ms.is_none() && state.is_relevant(probe) {
+        let since_ms = old_faults.get(probe).map_or(state.clock_ms(), |old| old.since_ms);
+        faults.insert(probe.clone(), NodeFault { message: message.clone(), since_ms });
+
+        if !old_faults.contains_key(probe) && state.is_relevant(probe) {
             state.warn(name, &format!("{}Failed", probe.condition()), message);
         }
-
-        faults.insert(
-            probe.clone(),
-            NodeFault {
-                message: message.clone(),
-                since_ms: failing_since_ms.unwrap_or(state.clock_ms()),
-            },
-        );
     }
+
     for probe in old_faults.keys() {
         if !failures.contains_key(probe) && state.is_relevant(probe) {
             state.info(
@@ -536,12 +427,12 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
     // Whether tasks are reachable depends on the overlay network, so watchers must look again.
     if old_faults.contains_key(&NodeProbe::Overlay) != failures.contains_key(&NodeProbe::Overlay) {
         state.announce_tasks_on(name);
-        announce_isolated(state);
+        announce_isolation(state);
     }
 }
 
 /// Has watchers look again at [`State::is_isolated`], which depends on all responsive nodes.
-fn announce_isolated(state: &mut State) {
+fn announce_isolation(state: &mut State) {
     let affected =
         state.nodes().values().filter(|node| node.faults.contains_key(&NodeProbe::Overlay));
     for node in affected.map(|node| node.name.clone()).collect::<Vec<_>>() {
@@ -565,36 +456,4 @@ pub(super) fn record_disk_pressure(state: &mut State, name: &NodeName, is_short:
          may soon fail; free some space or run `clusterctl drain {name}`"
     );
     state.warn(name, "DiskPressure", message);
-}
-
-/// Records the result of a drain: either the node is empty, or the `blocked` tasks can't leave it.
-pub(super) fn record_drain_result(
-    state: &mut State,
-    name: &NodeName,
-    blocked: &[BlockedTask],
-) -> OpResult {
-    let node = state.require_node(name)?.clone();
-    if !node.draining {
-        return Err(Refusal::Stale { what: format!("{name} is being drained") });
-    }
-
-    let already_reported = node.left_by_drain.unwrap_or_default();
-    for BlockedTask { task, reason } in
-        blocked.iter().filter(|one| !already_reported.contains(&one.task))
-    {
-        state.warn(task, "DrainBlocked", format!("task can't be moved off {name}: {reason}"));
-    }
-
-    let blocked_names: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
-    if blocked_names.is_empty() {
-        state.info(name, "Drained", "no tasks left to migrate")
-    } else {
-        state.warn(name, "NotDrained", format!("drain is blocked by {}", blocked_names.join(", ")))
-    }
-
-    state.edit_node(name, |node| {
-        node.left_by_drain = Some(blocked.iter().map(|one| one.task.clone()).collect())
-    });
-
-    Ok(Reply::Done)
 }

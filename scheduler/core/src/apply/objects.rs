@@ -2,7 +2,6 @@
 
 use dray_model::event::EventLevel;
 use dray_model::object::{ObjectDefinition, ObjectSpec, StatusEntry, StoredObject};
-use dray_model::secret::SecretId;
 
 use super::{namespace_deletion, users};
 use crate::command::StatusUpdate;
@@ -14,8 +13,10 @@ use crate::{backups, floating_ips};
 /// Creates or updates an object. An update keeps the object's status.
 pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult {
     Refusal::check_violations(definition.violations())?;
-    if let Some(SecretId { name, .. }) = definition.secret().filter(|id| state.secret(id).is_none())
+    if let Some(id) = definition.secret()
+        && state.secret(&id).is_none()
     {
+        let name = &id.name;
         let problem =
             format!("secret {name} not found; create it with `clusterctl secret create {name}`");
         return Err(Refusal::invalid("spec.secret", problem));

@@ -6,8 +6,7 @@ use dray_model::ids::NodeName;
 use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Task, TaskPhase};
 
-use super::migration_progress::progress;
-use super::{checkpoints, images, nodes, volume_replicas, volumes};
+use super::{checkpoints, images, migration_progress, nodes, volume_replicas, volumes};
 use crate::command::NodeReport;
 use crate::outcome::{OpResult, Reply};
 use crate::state::{State, has_stopped};
@@ -22,8 +21,8 @@ pub(super) fn apply(state: &mut State, node_report: &NodeReport) -> OpResult {
     }
 
     volume_replicas::apply_reports(state, node, &node_report.replicas);
-    for has_pressure in node_report.disk_pressure.iter() {
-        nodes::record_disk_pressure(state, node, *has_pressure);
+    if let Some(has_pressure) = node_report.disk_pressure {
+        nodes::record_disk_pressure(state, node, has_pressure);
     }
 
     if let Some(failures) = &node_report.failures {
@@ -35,11 +34,11 @@ pub(super) fn apply(state: &mut State, node_report: &NodeReport) -> OpResult {
     }
 
     for report in node_report.tasks.iter() {
-        observe(state, node, report);
+        apply_task_report(state, node, report);
     }
 
     for report in node_report.migrations.iter() {
-        progress(state, node, report);
+        migration_progress::apply_report(state, node, report);
     }
 
     for report in node_report.images.iter() {
@@ -55,14 +54,14 @@ pub(super) fn apply(state: &mut State, node_report: &NodeReport) -> OpResult {
 
 /// Stores a task's reported status, and emits an event for the most important change. Ignores a
 /// report that is stale or changes nothing.
-fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
+fn apply_task_report(state: &mut State, node: &NodeName, report: &TaskReport) {
     let Some(task) = state.task(&report.task).filter(|task| is_acceptable(task, node, report))
     else {
         return;
     };
 
     let old = &task.observed;
-    let new = observed(task, report);
+    let new = reported_status(task, report);
     if *old == new {
         return;
     }
@@ -80,11 +79,7 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     } else if old.phase != new.phase || old.restarts != new.restarts {
         record_phase_event(state, node, report);
     } else if old.unready != new.unready {
-        if report.unready {
-            state.warn(&report.task, "NotReady", &report.message)
-        } else {
-            state.info(&report.task, "Ready", format!("on {node}"))
-        }
+        record_readiness_event(state, node, report);
     }
 
     state.edit_task(&report.task, |task| {
@@ -109,7 +104,7 @@ fn last_container_exit(status: &TaskStatus) -> Option<(&str, i32)> {
 }
 
 /// Converts a node's report into the task's status.
-fn observed(task: &Task, report: &TaskReport) -> TaskStatus {
+fn reported_status(task: &Task, report: &TaskReport) -> TaskStatus {
     let old = &task.observed;
     TaskStatus {
         phase: report.phase,
@@ -130,7 +125,7 @@ fn observed(task: &Task, report: &TaskReport) -> TaskStatus {
 /// Whether a node's task status report only repeats what the replicated state already records.
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &TaskReport) -> bool {
     let task = state.task(&report.task).filter(|task| is_acceptable(task, node, report));
-    task.is_some_and(|task| task.observed == observed(task, report))
+    task.is_some_and(|task| task.observed == reported_status(task, report))
 }
 
 /// Whether a task status report comes from the node that owns the task, at its current fencing
@@ -157,6 +152,14 @@ fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     let stops_after_exit =
         (task.observed.phase, report.phase) == (TaskPhase::Exited, TaskPhase::Stopped);
     is_from_owner && is_valid_phase && (!has_stopped(task) || stops_after_exit)
+}
+
+fn record_readiness_event(state: &mut State, node: &NodeName, report: &TaskReport) {
+    if report.unready {
+        state.warn(&report.task, "NotReady", &report.message);
+    } else {
+        state.info(&report.task, "Ready", format!("on {node}"));
+    }
 }
 
 fn record_phase_event(state: &mut State, node: &NodeName, report: &TaskReport) {

@@ -14,24 +14,14 @@ pub(super) fn put_revision(
     new: Workload,
     origin: RevisionOrigin,
 ) {
-    let policy = new.spec.update;
-    let surge = if policy.order == UpdateOrder::StartFirst {
-        policy.parallelism.min(new.spec.replicas)
-    } else {
-        0
-    };
-
     // A workload that wants no tasks has nothing to roll out.
-    let rollout = rollout(state, old, origin).filter(|_| new.wanted() > 0);
-    let rollout = rollout.map(|rollout| Rollout { surge, ..rollout });
+    let rollout = if new.wanted() > 0 { new_rollout(state, old, &new, origin) } else { None };
     let mut new = Workload { rollout, ..new };
+
     // The history starts with the first update, so the original revision isn't in it yet.
     if new.revisions.is_empty() {
-        add_to_history(
-            &mut new,
-            old.revision,
-            revision_of(old, RevisionOrigin::Apply, old.created_ms),
-        );
+        let original = revision_of(old, RevisionOrigin::Apply, old.created_ms);
+        add_to_history(&mut new, old.revision, original);
     }
 
     let name = new.name.clone();
@@ -39,38 +29,58 @@ pub(super) fn put_revision(
     let record = revision_of(&new, origin, state.clock_ms());
     add_to_history(&mut new, revision, record);
     state.put_workload(new);
+
     // A restart has the same template, but is meant to replace the tasks.
     if origin != RevisionOrigin::Restart {
         adopt_matching_tasks(state, &name, revision);
     }
 }
 
-/// The rolling update state for a new revision, or `None` if no task has been ready, so there is
-/// nothing to disrupt. The rollback target is the last revision that worked; a rollback has no
-/// rollback target itself.
-fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Rollout> {
-    let mut rollback_target = if matches!(origin, RevisionOrigin::Rollback { .. }) {
-        None
-    } else if let Some(unfinished) = old.rollout {
-        // The old revision was still being rolled out, so the target of that rollout stays. If it
-        // had none, the old revision becomes the target, unless it has failed.
-        let has_failed =
-            old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
-        if has_failed { unfinished.from } else { unfinished.from.or(Some(old.revision)) }
-    } else if has_been_ready(state, old) {
-        Some(old.revision)
-    } else {
+/// The rolling update state for a new revision, or `None` if there is nothing to disrupt: no
+/// update is under way, and no task has been ready. A rollback always gets one.
+fn new_rollout(
+    state: &State,
+    old: &Workload,
+    new: &Workload,
+    origin: RevisionOrigin,
+) -> Option<Rollout> {
+    let is_rollback = matches!(origin, RevisionOrigin::Rollback { .. });
+    if !is_rollback && old.rollout.is_none() && !has_been_ready(state, old) {
         return None;
-    };
-
-    // If an undo to the rollback target fails, rolling back to that same revision wouldn't help.
-    if let RevisionOrigin::Undo { to } = origin
-        && rollback_target == Some(to)
-    {
-        rollback_target = None;
     }
 
-    Some(Rollout { from: rollback_target, since_ms: state.clock_ms(), paused: false, surge: 0 })
+    // `StartFirst` runs extra tasks, so that each new one starts before an old one stops.
+    let policy = new.spec.update;
+    let surge = if policy.order == UpdateOrder::StartFirst {
+        policy.parallelism.min(new.spec.replicas)
+    } else {
+        0
+    };
+
+    let from = rollback_target(old, origin);
+    Some(Rollout { from, since_ms: state.clock_ms(), paused: false, surge })
+}
+
+/// Returns the revision to go back to if the one after `old` fails: the last one that worked.
+fn rollback_target(old: &Workload, origin: RevisionOrigin) -> Option<u64> {
+    let has_failed = old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
+    let last_working = match old.rollout {
+        None => Some(old.revision),
+        // The old revision was still being rolled out, so the target of that rollout stays. If it
+        // had none, the old revision becomes the target, unless it has failed.
+        Some(unfinished) if has_failed => unfinished.from,
+        Some(unfinished) => unfinished.from.or(Some(old.revision)),
+    };
+
+    match origin {
+        // A rollback is never rolled back itself.
+        RevisionOrigin::Rollback { .. } => None,
+        // If an undo to that revision fails, rolling back to the same one wouldn't help.
+        RevisionOrigin::Undo { to } if last_working == Some(to) => None,
+        RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. } => {
+            last_working
+        }
+    }
 }
 
 /// Whether a task of the workload's current revision has been ready.

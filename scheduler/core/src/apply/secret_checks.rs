@@ -19,7 +19,7 @@ pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Re
         for (i, variable) in container.env.iter().enumerate() {
             let Some(source) = &variable.source else { continue };
             if let Err(problem) =
-                values_of(state, source).and_then(|values| check_text(source, values))
+                values_of(state, source).and_then(|values| check_fits_variable(source, values))
             {
                 let field = format!("{path}.env[{i}].{}", source.id.kind);
                 violations.push(Violation { field, problem });
@@ -90,7 +90,7 @@ fn values_of<'s>(state: &'s State, source: &SecretRef) -> Result<&'s SealedValue
     Err(format!("{id} has no key {missing:?}; available keys: {}", keys.join(", ")))
 }
 
-fn check_text(source: &SecretRef, values: &SealedValues) -> Result<(), String> {
+fn check_fits_variable(source: &SecretRef, values: &SealedValues) -> Result<(), String> {
     if source.select(values).any(|(_, value)| value.needs_file) {
         return Err(
             "an environment variable must be text of at most 127 KiB; mount this value under \

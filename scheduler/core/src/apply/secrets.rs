@@ -55,8 +55,10 @@ pub(super) fn put(state: &mut State, request: &SecretWrite) -> OpResult {
 
     // A value that is written again unchanged keeps the time of its last change.
     for (key, value) in given {
-        let unchanged = old.get(key).filter(|old| old.ciphertext == value.ciphertext);
-        let changed_ms = unchanged.map_or(state.clock_ms(), |unchanged| unchanged.changed_ms);
+        let changed_ms = match old.get(key) {
+            Some(previous) if previous.ciphertext == value.ciphertext => previous.changed_ms,
+            Some(_) | None => state.clock_ms(),
+        };
         new.insert(key.clone(), SealedValue { changed_ms, ..value.clone() });
     }
 
@@ -98,7 +100,7 @@ pub(super) fn refresh_pins(state: &mut State, name: &WorkloadName, reply: Reply)
     let Some(present) = state.template(name, workload.revision) else { return reply };
     let template = state.with_secrets_pinned(&present.without_pins());
     let workload = workload.clone();
-    let is_revised = revise(state, &workload, template).is_some();
+    let is_revised = revise_if_changed(state, &workload, template).is_some();
 
     if is_revised && let Reply::Workload { change: WorkloadChange::Unchanged, warnings, .. } = reply
     {
@@ -141,7 +143,9 @@ fn propagate_change(
     let mut effects = Vec::new();
     for workload in users {
         let name = &workload.name;
-        if state.repin(name, |template| change.repinned(template, OnChange::Update)) {
+        let is_updated_in_place =
+            state.repin(name, |template| change.repinned(template, OnChange::Update));
+        if is_updated_in_place {
             effects.push(format!("workload/{name} receives the updated files without a restart"));
         }
 
@@ -158,9 +162,10 @@ fn propagate_change(
             ));
         }
 
-        let current = state.template(name, workload.revision);
-        let template = current.map(|current| change.repinned(current, OnChange::Restart));
-        effects.extend(template.and_then(|template| revise(state, &workload, template)));
+        if let Some(current) = state.template(name, workload.revision) {
+            let template = change.repinned(current, OnChange::Restart);
+            effects.extend(revise_if_changed(state, &workload, template));
+        }
     }
 
     effects
@@ -168,9 +173,10 @@ fn propagate_change(
 
 /// Creates a new workload revision if `template` is pinned to other secret values than the current
 /// revision. Returns a message that describes the effect.
-fn revise(state: &mut State, old: &Workload, template: Template) -> Option<String> {
+fn revise_if_changed(state: &mut State, old: &Workload, template: Template) -> Option<String> {
     let name = &old.name;
-    if template == **state.template(name, old.revision)? {
+    let current = state.template(name, old.revision)?;
+    if template == **current {
         return None;
     }
 

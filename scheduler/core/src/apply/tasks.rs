@@ -10,7 +10,7 @@ use dray_model::{DesiredState, Task, TaskPhase};
 use super::abort::abort_of_task;
 use super::checkpoints::fail_of_task;
 use super::migration_progress::{cancel_target_work, finish_all};
-use super::{stale, volumes};
+use super::{stale_assumption, volumes};
 use crate::checkpoints::{StartSource, start_source};
 use crate::outcome::{OpResult, Reply};
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
@@ -22,7 +22,7 @@ pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> OpRes
     let revision = workload.revision;
     let id = TaskId { workload: name.clone(), slot };
     if !workload.wants(slot) || state.task(&id).is_some() {
-        return Err(stale(format!("slot {slot} of {name} needs a task")));
+        return Err(stale_assumption(format!("slot {slot} of {name} needs a task")));
     }
 
     let ip = allocate_ip(state)?;
@@ -73,89 +73,93 @@ pub(super) fn put_new(
 /// The plan may be outdated, so all of the task's constraints are checked again.
 pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult {
     let task = state.require_task(id)?.clone();
-    let name = &id.workload;
-    let workload = state.require_workload(name)?;
+    let workload = state.require_workload(&id.workload)?;
     if !state.is_waiting(&task) || task.suspended.is_some() {
-        return Err(stale(format!("task {id} is waiting for placement")));
+        return Err(stale_assumption(format!("task {id} is waiting for placement")));
     }
 
-    let target = state.require_node(node)?;
     let start = start_source(state, &task, workload);
     let needs = TaskRequirements::to_start(state, id, &workload.spec, &start);
-    // If the task can't get a floating IP, the check of the constraints below refuses it.
+    // If the task can't get a floating IP, `check_constraints` refuses it.
     let floating_ip = needs.floating_ip.clone().unwrap_or_default();
-    let snapshot = ClusterSnapshot::new(state);
-    let constraints = Constraints::new(&snapshot, name, needs);
-    if let Err(problem) = constraints.check(&snapshot, target, Horizon::Now) {
-        return Err(Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem });
-    }
+    check_constraints(state, id, needs, node)?;
 
-    // Decide how the task starts.
-    let restore = start.checkpoint().map(|checkpoint| checkpoint.name.clone());
-    let fallback_reason =
-        if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
-    let revision = workload.revision;
-    let policy = workload.spec.node_loss();
-    let lease_ms = workload.spec.lease_ms();
-    let template = workload.spec.template.clone();
-    let devices = state.choose_devices(&task, template.device_count(), node);
-
-    let epoch = state.epoch_grants().next(id);
-    // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
-    let lost_node =
-        if task.observed.phase == TaskPhase::Unknown { task.node.clone() } else { None };
-    let restarts = if lost_node.is_some() { task.observed.restarts + 1 } else { 0 };
-    let preparing = TaskStatus {
-        phase: TaskPhase::Preparing,
-        restarts,
-        ..TaskStatus::pending(state.clock_ms(), "")
-    };
-
-    // Give the task and its volumes to the node.
-    state.epoch_grants_mut().assign(id, epoch, policy, lease_ms);
-    cancel_target_work(state, id);
-    volumes::place(state, id, &template, (node, epoch), restore.is_some());
-    state.put_task(Task {
-        revision,
+    let spec = workload.spec.clone();
+    let lost_node = lost_node_of(&task).cloned();
+    let placed = Task {
+        revision: workload.revision,
         floating_ip,
-        devices,
+        devices: state.choose_devices(&task, spec.template.device_count(), node),
         node: Some(node.clone()),
-        epoch,
+        epoch: state.epoch_grants().next(id),
         desired: DesiredState::Run,
-        observed: preparing,
+        observed: status_after_placement(&task, state.clock_ms()),
         migration: None,
-        restore: restore.clone(),
+        restore: start.checkpoint().map(|checkpoint| checkpoint.name.clone()),
         nominated_node: None,
         ..task
-    });
+    };
+    let message = describe_placement(&placed, node);
+    let why_not_restored =
+        if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
 
-    let checkpoint_note =
-        restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();
-    state.info(
-        id,
-        "Placed",
-        format!("on {node}, epoch {epoch}, revision {revision}{checkpoint_note}"),
-    );
+    // Give the task and its volumes to the node.
+    state.epoch_grants_mut().assign(id, placed.epoch, spec.node_loss(), spec.lease_ms());
+    cancel_target_work(state, id);
+    volumes::place(state, &placed, &spec.template, node);
+    state.put_task(placed);
+
+    state.info(id, "Placed", message);
     if let Some(lost_node) = lost_node {
         state.warn(id, "Rescheduled", format!("restarting the task because {lost_node} is lost"));
     }
-
-    if let Some(why) = fallback_reason {
-        state.warn(
-            id,
-            "NotRestored",
-            format!("starting from the image instead of a checkpoint: {why}"),
-        );
+    if let Some(why) = why_not_restored {
+        let message = format!("starting from the image instead of a checkpoint: {why}");
+        state.warn(id, "NotRestored", message);
     }
 
     Ok(Reply::Done)
+}
+
+/// Refuses to place a task on a node that can't run it now.
+fn check_constraints(
+    state: &State,
+    id: &TaskId,
+    needs: TaskRequirements,
+    node: &NodeName,
+) -> Result<(), Refusal> {
+    let target = state.require_node(node)?;
+    let snapshot = ClusterSnapshot::new(state);
+    Constraints::new(&snapshot, &id.workload, needs)
+        .check(&snapshot, target, Horizon::Now)
+        .map_err(|problem| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem })
+}
+
+/// Returns a waiting task's previous node, if the task waits because that node is lost.
+fn lost_node_of(task: &Task) -> Option<&NodeName> {
+    if task.observed.phase == TaskPhase::Unknown { task.node.as_ref() } else { None }
+}
+
+/// Rescheduling after a node loss counts as a restart. After a requested stop, the count of
+/// restarts begins again.
+fn status_after_placement(task: &Task, now_ms: u64) -> TaskStatus {
+    let restarts = if lost_node_of(task).is_some() { task.observed.restarts + 1 } else { 0 };
+    TaskStatus { phase: TaskPhase::Preparing, restarts, ..TaskStatus::pending(now_ms, "") }
+}
+
+fn describe_placement(placed: &Task, node: &NodeName) -> String {
+    let message = format!("on {node}, epoch {}, revision {}", placed.epoch, placed.revision);
+    match &placed.restore {
+        Some(checkpoint) => format!("{message}, from checkpoint {checkpoint}"),
+        None => message,
+    }
 }
 
 /// Stops a task at the planner's request. Refused if the task has completed in the meantime: a
 /// stopped task is rescheduled, so it would run again.
 pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> OpResult {
     if state.is_wanted(id) && state.is_done(state.require_task(id)?) {
-        return Err(stale(format!("task {id} has not completed")));
+        return Err(stale_assumption(format!("task {id} has not completed")));
     }
     stop(state, id)
 }
@@ -165,7 +169,7 @@ pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> OpResult {
 pub(super) fn stop(state: &mut State, id: &TaskId) -> OpResult {
     let task = state.require_task(id)?.clone();
     if task.desired == DesiredState::Stop {
-        return Err(stale(format!("task {id} is not being stopped")));
+        return Err(stale_assumption(format!("task {id} is not being stopped")));
     }
 
     abort_of_task(state, &task, "the task is being stopped");
@@ -180,7 +184,7 @@ pub(super) fn stop(state: &mut State, id: &TaskId) -> OpResult {
 pub(super) fn remove(state: &mut State, id: &TaskId) -> OpResult {
     let task = state.require_task(id)?.clone();
     if state.is_wanted(id) || !state.is_vacant(&task) {
-        return Err(stale(format!("task {id} is stopped and not needed")));
+        return Err(stale_assumption(format!("task {id} is stopped and not needed")));
     }
 
     finish_all(state, id);

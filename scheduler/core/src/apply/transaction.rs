@@ -23,14 +23,14 @@ pub(super) fn apply(state: &mut State, steps: &[Op]) -> OpResult {
 
     let mut replies = Vec::new();
     let mut refusals = Vec::new();
-    let mut rewrites = Rewrites::default();
+    let mut workload_rewrites = Rewrites::default();
     for (index, step) in steps.iter().enumerate() {
         let first_new_change = state.changes().len();
         match apply_op(state, step) {
             Ok(reply) => replies.push(reply),
             Err(refusal) => refusals.push((index, refusal)),
         }
-        rewrites.count(state, &state.changes()[first_new_change..])?;
+        workload_rewrites.count_and_check_limit(state, &state.changes()[first_new_change..])?;
     }
 
     state.set_upcoming(BTreeSet::new());
@@ -50,7 +50,7 @@ struct Rewrites {
 }
 
 impl Rewrites {
-    fn count(&mut self, state: &State, changes: &[Change]) -> Result<(), Refusal> {
+    fn count_and_check_limit(&mut self, state: &State, changes: &[Change]) -> Result<(), Refusal> {
         for change in changes {
             let Change::Secret(id) = change else { continue };
             for workload in state.claimants(&Claim::Secret(*id.clone())) {

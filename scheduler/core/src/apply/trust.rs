@@ -73,23 +73,20 @@ fn join(state: &mut State, token_id: &str, node: &NodeName, key: &str) -> Result
     let mut token = token.ok_or(TrustError::UnknownToken)?.clone();
     check_not_revoked(state, node, key)?;
 
-    let has_key = state.trust().nodes.get(node).is_some_and(|enrollment| enrollment.key == key);
-    // The machine that has used a token may repeat its request. A scheduler that has been removed
-    // since may not, because it must not get a later cluster key.
-    let is_removed =
-        |used: &Joined| used.scheduler_id.is_some_and(|id| state.members().removed().contains(&id));
-    match (&token.used_by, &token.node) {
-        (Some(used), _)
-            if has_key && used.node == *node && used.key == key && !is_removed(used) =>
-        {
+    if let Some(used_by) = &token.used_by {
+        if is_repeated_join(state, used_by, node, key) {
             return Ok(());
         }
-        (Some(used), _) => return Err(TrustError::TokenUsed { node: used.node.clone() }),
-        (None, Some(allowed_name)) if allowed_name != node => {
-            return Err(TrustError::OtherName { node: allowed_name.clone() });
-        }
-        (None, _) if state.trust().is_enrolled(node, key) => {}
-        (None, _) => enroll(state, &token, node, key)?,
+        return Err(TrustError::TokenUsed { node: used_by.node.clone() });
+    }
+    if let Some(allowed_name) = &token.node
+        && allowed_name != node
+    {
+        return Err(TrustError::OtherName { node: allowed_name.clone() });
+    }
+
+    if !state.trust().is_enrolled(node, key) {
+        enroll(state, &token, node, key)?;
     }
 
     state.info(node, "Joined", format!("joined with token {token_id}"));
@@ -106,6 +103,17 @@ fn join(state: &mut State, token_id: &str, node: &NodeName, key: &str) -> Result
     Ok(())
 }
 
+/// Whether the machine that has used up a token is only repeating its request. A scheduler that has
+/// been removed since may not, because it must not get a later cluster key.
+fn is_repeated_join(state: &State, used_by: &Joined, node: &NodeName, key: &str) -> bool {
+    let is_same_machine = used_by.node == *node && used_by.key == key;
+    let still_has_name =
+        state.trust().nodes.get(node).is_some_and(|enrollment| enrollment.key == key);
+    let is_removed = used_by.scheduler_id.is_some_and(|id| state.members().removed().contains(&id));
+
+    is_same_machine && still_has_name && !is_removed
+}
+
 /// Records `key` as the key of `node`, and revokes the key that the node had before.
 ///
 /// Whoever takes a node's name gets its tasks and their secrets. So a name that is taken requires a
@@ -116,17 +124,19 @@ fn enroll(
     node: &NodeName,
     key: &str,
 ) -> Result<(), TrustError> {
-    let other_holder = state.trust().nodes.get(node).filter(|holder| holder.key != key);
-    if other_holder.is_some_and(|holder| holder.idle_since_ms.is_none()) && state.is_ready(node) {
-        return Err(TrustError::NameInUse { node: node.clone() });
-    }
-
-    // The name is taken if a machine with another key has joined and has yet to connect, which is
-    // when it makes its first claims. It is also taken if the node exists, unless this same key is
-    // joining again.
-    let is_repeated = other_holder.is_none() && state.trust().nodes.contains_key(node);
-    let is_taken = other_holder.is_some_and(|holder| holder.claims.is_none())
-        || (state.node(node).is_some() && !is_repeated);
+    let node_exists = state.node(node).is_some();
+    let is_taken = match state.trust().nodes.get(node) {
+        None => node_exists,
+        Some(holder) if holder.key == key => false,
+        Some(holder) => {
+            if holder.idle_since_ms.is_none() && state.is_ready(node) {
+                return Err(TrustError::NameInUse { node: node.clone() });
+            }
+            // A machine makes its first claims when it connects.
+            let has_yet_to_connect = holder.claims.is_none();
+            node_exists || has_yet_to_connect
+        }
+    };
     if is_taken && token.node.is_none() {
         return Err(TrustError::NameKnown { node: node.clone() });
     }
@@ -134,8 +144,9 @@ fn enroll(
     let labels = token.labels.clone();
     let idle_since_ms = Some(state.clock_ms());
     let new = Enrollment { key: key.into(), labels, machine: None, claims: None, idle_since_ms };
-    if let Some(old) =
-        state.trust_mut().nodes.insert(node.clone(), new).filter(|old| old.key != key)
+    let old = state.trust_mut().nodes.insert(node.clone(), new);
+    if let Some(old) = old
+        && old.key != key
     {
         revoke_key(state, node, old.key);
     }
@@ -165,32 +176,28 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
         );
     }
 
-    let old = old.filter(|old| old.key == key);
-    let unapproved_before = old.as_ref().and_then(Enrollment::unapproved);
-    let (allowed_labels, allowed_machine) = match old {
-        Some(old) => (old.labels, old.machine),
-        None => (claims.labels.clone(), None),
+    // What was allowed for another key doesn't carry over.
+    let same_key = old.filter(|old| old.key == key);
+    let unapproved_before = same_key.as_ref().and_then(Enrollment::unapproved);
+    let (allowed_labels, allowed_machine) = match same_key {
+        Some(old) => (old.labels, old.machine.unwrap_or_else(|| claims.machine.clone())),
+        None => (claims.labels.clone(), claims.machine.clone()),
     };
-    let allowed_machine = allowed_machine.or_else(|| Some(claims.machine.clone()));
 
     let new = Enrollment {
         key: key.into(),
         labels: allowed_labels,
-        machine: allowed_machine,
+        machine: Some(allowed_machine),
         claims: Some(claims.clone()),
         idle_since_ms: None,
     };
 
     // Warn once, not each time that the node connects with the same claims.
-    if let Some(claims) =
-        new.unapproved().filter(|unapproved| unapproved_before.as_ref() != Some(unapproved))
+    if let Some(unapproved) = new.unapproved()
+        && unapproved_before.as_ref() != Some(&unapproved)
     {
-        let claims = claims.text;
-        state.warn(
-            node,
-            "NotApproved",
-            TrustError::NotApproved { node: node.clone(), claims }.to_string(),
-        );
+        let error = TrustError::NotApproved { node: node.clone(), claims: unapproved.text };
+        state.warn(node, "NotApproved", error.to_string());
     }
 
     state.trust_mut().nodes.insert(node.clone(), new);
@@ -214,11 +221,8 @@ fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Resul
     }
 
     // There is nothing to do if all claims are allowed already.
-    let Some((claims, description)) =
-        claims.zip(old.unapproved().map(|unapproved| unapproved.text))
-    else {
-        return Ok(());
-    };
+    let (Some(claims), Some(unapproved)) = (claims, old.unapproved()) else { return Ok(()) };
+
     let Claims { labels, machine } = claims.clone();
     state
         .trust_mut()
@@ -232,7 +236,7 @@ fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Resul
         daemons::reassign_slots(state);
     }
 
-    state.info(name, "Approved", description);
+    state.info(name, "Approved", unapproved.text);
     Ok(())
 }
 

@@ -52,14 +52,14 @@ pub(super) fn record(
         let number = *number_by_group
             .entry((original_id.task.clone(), arrival))
             .or_insert_with(|| free_number(state, &original_id.task));
-        // If the group's number is taken for this volume's name, the volume gets one of its own.
-        let id = Some(original_id.detached(number)).filter(|id| state.volume(id).is_none());
-        let id = id.unwrap_or_else(|| original_id.detached(free_number(state, &original_id.task)));
+        let mut id = original_id.detached(number);
+        if state.volume(&id).is_some() {
+            // The group's number is taken for this volume's name, so it gets one of its own.
+            id = original_id.detached(free_number(state, &original_id.task));
+        }
 
-        // The write time helps the user tell a volume from its replica. Clamp it so that a
-        // malicious node can't make it unprintable.
-        let written = UNIX_EPOCH + Duration::from_millis(modified_ms.min(YEAR_9999_MS));
-        let written = humantime::format_rfc3339_millis(written);
+        // The write time helps the user tell a volume from its replica.
+        let written = format_reported_time(modified_ms);
         let message = format!(
             "found an unknown volume or replica on {node}, last written at {written}; check its \
              contents before running `clusterctl volume attach {id:#} {original_id:#}`"
@@ -75,6 +75,13 @@ pub(super) fn record(
     }
 
     Ok(Reply::Done)
+}
+
+/// Formats a time that a node has reported. It is clamped, so that a malicious node can't make it
+/// unprintable.
+fn format_reported_time(unix_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(YEAR_9999_MS));
+    humantime::format_rfc3339_millis(time).to_string()
 }
 
 fn unknown(

@@ -11,7 +11,7 @@ use super::admission::check_rollback;
 use super::daemons::reassign_slots_of;
 use super::network::unpublish_taken_ports;
 use super::revisions::put_revision;
-use super::stale;
+use super::stale_assumption;
 use super::workloads::{check_feasible, editable, unchanged, updated};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
@@ -40,19 +40,16 @@ pub(super) fn fail(
     let failure_message =
         format!("revision {revision} failed: {}: {}", failure.task, failure.reason);
     let Some((to, template)) = rollback_target(state, &workload, revision) else {
-        return Ok(stop_update(state, workload, failure_message));
+        return Ok(pause_failed_update(state, workload, failure_message));
     };
 
     // The namespace's policy or quota may forbid the rollback, so try it on a copy of the state.
     let mut draft = state.clone();
     draft.warn(name, "RolledBack", format!("{failure_message}; rolling back to revision {to}"));
-    roll_back(&mut draft, &workload, (to, template), RevisionOrigin::Rollback { to });
+    roll_back(&mut draft, &workload, to, template, RevisionOrigin::Rollback { to });
     if let Err(refusal) = check_rollback(state, &draft, name) {
-        return Ok(stop_update(
-            state,
-            workload,
-            format!("{failure_message}; can't roll back: {refusal}"),
-        ));
+        let message = format!("{failure_message}; can't roll back: {refusal}");
+        return Ok(pause_failed_update(state, workload, message));
     }
 
     *state = draft;
@@ -79,7 +76,7 @@ fn rollback_target(
     Some((from, template.clone()))
 }
 
-fn stop_update(state: &mut State, workload: Workload, message: String) -> Reply {
+fn pause_failed_update(state: &mut State, workload: Workload, message: String) -> Reply {
     let name = workload.name.clone();
     let rollout = workload.rollout.map(|rollout| Rollout { paused: true, ..rollout });
 
@@ -104,40 +101,42 @@ pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> O
             .rollback_revision(&old)
             .ok_or_else(|| Refusal::NothingToUndo { name: name.clone() })?,
     };
+
     let is_earlier = to != old.revision && old.revisions.contains_key(&to);
     let template = match state.template(name, to) {
         Some(template) if is_earlier => template.clone(),
         _ => return Err(Refusal::NoSuchRevision { name: name.clone(), to }),
     };
     check_feasible(state, &template)?;
-    roll_back(state, &old, (to, template), RevisionOrigin::Undo { to });
+    roll_back(state, &old, to, template, RevisionOrigin::Undo { to });
 
     let revision = old.revision + 1;
     state.info(name, "Undone", format!("rolled back to revision {to} as revision {revision}"));
     Ok(updated(Vec::new()))
 }
 
-/// Creates a new workload revision that equals an earlier one, including its container image
-/// digests.
+/// Creates a new workload revision that equals the earlier revision `to`, whose template is
+/// `pinned` to image digests and secret values.
 fn roll_back(
     state: &mut State,
     old: &Workload,
-    (to, pinned): (u64, Arc<Template>),
+    to: u64,
+    pinned: Arc<Template>,
     origin: RevisionOrigin,
 ) {
     let revision = old.revision + 1;
-    // The new revision keeps the `pinned` template, with its image digests and secret values. The
-    // spec shows what the user wrote, so it gets the image names from the revision's record.
+    // The new revision keeps the pins. The spec shows what the user wrote, so it gets the image
+    // names from the revision's record instead.
     let mut template = pinned.without_pins();
     if let Some(record) = old.revisions.get(&to) {
         for container in &mut template.containers {
-            container
-                .image
-                .clone_from(record.secondary_images.get(&container.name).unwrap_or(&record.image));
+            let image = record.secondary_images.get(&container.name).unwrap_or(&record.image);
+            container.image.clone_from(image);
         }
     }
 
-    // Another workload must not be able to block an automatic rollback.
+    // Another workload may have published one of the earlier revision's ports since. That must not
+    // block an automatic rollback.
     if let RevisionOrigin::Rollback { .. } = origin {
         unpublish_taken_ports(state, &old.name, &mut template);
     }
@@ -176,6 +175,6 @@ fn active_rollout(state: &State, name: &WorkloadName, revision: u64) -> Result<W
     if is_active && !workload.deleting {
         Ok(workload)
     } else {
-        Err(stale(format!("workload {name} is being updated to revision {revision}")))
+        Err(stale_assumption(format!("workload {name} is being updated to revision {revision}")))
     }
 }

@@ -13,7 +13,7 @@
 use dray_model::volume::VolumeBase;
 use dray_model::{Migration, MigrationPhase, NodeName, Volume, VolumeDir, VolumeId};
 
-use super::stale;
+use super::stale_assumption;
 use crate::outcome::{OpResult, Reply};
 use crate::state::State;
 
@@ -86,15 +86,15 @@ fn give_up(
     let is_target =
         migration.is_some_and(|migration| migration.is_undecided() && migration.target == node);
 
-    if (is_target || may_return) && !volume.id.is_detached() {
-        volume.bases.push(VolumeBase {
-            node,
-            dir,
-            unused_since_ms: (!is_target).then(|| state.clock_ms()),
-        });
-    } else {
+    let is_kept = (is_target || may_return) && !volume.id.is_detached();
+    if !is_kept {
         state.discard_volume(&node, dir);
+        return;
     }
+
+    // A migration's target uses the base at once.
+    let unused_since_ms = if is_target { None } else { Some(state.clock_ms()) };
+    volume.bases.push(VolumeBase { node, dir, unused_since_ms });
 }
 
 /// Removes the base on `node` from a volume's record, for another use of its directory.
@@ -108,7 +108,9 @@ pub(super) fn discard(state: &mut State, id: &VolumeId, node: &NodeName) -> OpRe
     let is_unused = volume.base_on(node).is_some_and(|base| base.unused_since_ms.is_some());
     let dir = match take(&mut volume, node) {
         Some(dir) if is_unused => dir,
-        Some(_) | None => return Err(stale(format!("volume {id} has an unused base on {node}"))),
+        Some(_) | None => {
+            return Err(stale_assumption(format!("volume {id} has an unused base on {node}")));
+        }
     };
 
     state.discard_volume(node, dir);

@@ -37,8 +37,9 @@ fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Ex
         }
 
         for &volume in volumes.iter().filter(|volume| volume.id.name == wanted.name) {
-            if volume.size_bytes < wanted.size.0 || volume.reserved_bytes != wanted.reserved_bytes()
-            {
+            let grows = volume.size_bytes < wanted.size.0;
+            let reservation_changes = volume.reserved_bytes != wanted.reserved_bytes();
+            if grows || reservation_changes {
                 found.push(Expansion {
                     volume: volume.clone(),
                     wanted: wanted.clone(),
@@ -52,7 +53,7 @@ fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Ex
 }
 
 /// Refuses a template whose volumes can't be expanded on their current nodes.
-pub(super) fn check(
+pub(super) fn check_expandable(
     state: &State,
     workload: &Workload,
     template: &Template,
@@ -67,31 +68,33 @@ pub(super) fn check(
 
         let free = state.node(&volume.node).map_or(u64::MAX, |node| state.free(node).disk_bytes);
         let is_migrating = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
-        let problem = if let Some(migration) = state.migrations().values().find(is_migrating) {
-            format!(
+        let field = format!("{field}.size");
+        if let Some(migration) = state.migrations().values().find(is_migrating) {
+            let problem = format!(
                 "volume {} can't be expanded during migration {}; apply again when the migration \
                  has finished",
                 volume.id, migration.id
-            )
+            );
+            violations.push(Violation { field, problem });
         } else if *node_growth > free {
-            // Round down to whole MiB for readability.
-            let growth = MemoryBytes(growth);
-            let free = MemoryBytes(free >> 20 << 20);
-            let id = &volume.id;
-            let node = &volume.node;
-            let task = &volume.id.task;
-            format!(
-                "volume {id} needs {growth} more, but {node} has only {free} free; try \
-                 `clusterctl migrate {task:#}` to move it to a node with more space"
-            )
-        } else {
-            continue;
-        };
-
-        violations.push(Violation { field: format!("{field}.size"), problem });
+            violations.push(Violation { field, problem: describe_shortage(&volume, growth, free) });
+        }
     }
 
     Refusal::check_violations(violations)
+}
+
+fn describe_shortage(volume: &Volume, growth_bytes: u64, free_bytes: u64) -> String {
+    let Volume { id, node, .. } = volume;
+    let task = &id.task;
+    let growth = MemoryBytes(growth_bytes);
+    // Round down to whole MiB for readability.
+    let free = MemoryBytes(free_bytes >> 20 << 20);
+
+    format!(
+        "volume {id} needs {growth} more, but {node} has only {free} free; try \
+         `clusterctl migrate {task:#}` to move it to a node with more space"
+    )
 }
 
 /// Expands the volumes of a workload's tasks to the sizes in the template.

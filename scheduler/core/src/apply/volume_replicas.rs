@@ -8,7 +8,7 @@ use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
 use dray_model::ids::NodeName;
 use dray_model::{Node, Volume, VolumeDir, VolumeId, VolumeReplica};
 
-use super::stale;
+use super::stale_assumption;
 use super::volume_bases::{self, keep_or_discard};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
@@ -19,11 +19,12 @@ use crate::volume_replication::VolumeGroup;
 pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResult {
     let group = existing_group(state, id)?;
     let can_hold = state.is_ready(node) && state.node(node).is_some_and(|node| group.fits(node));
-    if group.replica_node() == Some(node) || group.first().node == *node || !can_hold {
-        return Err(stale(format!("volume {id} can be replicated to {node}")));
+    let is_already_there = group.replica_node() == Some(node) || group.first().node == *node;
+    if is_already_there || !can_hold {
+        return Err(stale_assumption(format!("volume {id} can be replicated to {node}")));
     }
 
-    let task_could_start = group.suits(state.require_node(node)?);
+    let task_could_start = group.suits_task(state.require_node(node)?);
     for volume in group.to_vec() {
         retarget(state, volume, node);
     }
@@ -46,19 +47,24 @@ fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
         volume.replicas().cloned().partition(|replica| replica.node == *node);
     let mut retired_replica = None;
     for replica in elsewhere {
-        // A replica is complete once it has the time of a snapshot.
-        match replica.at_ms {
-            Some(_) if retired_replica.is_none() => retired_replica = Some(replica),
-            Some(_) | None => keep_or_discard(state, &mut volume, replica.node, replica.dir),
+        let is_complete = replica.at_ms.is_some();
+        if is_complete && retired_replica.is_none() {
+            retired_replica = Some(replica);
+        } else {
+            keep_or_discard(state, &mut volume, replica.node, replica.dir);
         }
     }
 
-    let new_replica = on_target.into_iter().next().unwrap_or_else(|| {
-        state.info(&volume.id, "Replicating", format!("creating a replica on {node}"));
-        let dir = volume_bases::take(&mut volume, node)
-            .unwrap_or_else(|| volume.dir.for_replica(unique_entry(state)));
-        VolumeReplica { node: node.clone(), dir, at_ms: None, in_sync: false }
-    });
+    let new_replica = match on_target.into_iter().next() {
+        Some(existing) => existing,
+        None => {
+            state.info(&volume.id, "Replicating", format!("creating a replica on {node}"));
+            // An outdated copy on that node (a base) is reused, so that less has to be sent.
+            let dir = volume_bases::take(&mut volume, node)
+                .unwrap_or_else(|| volume.dir.for_replica(unique_entry(state)));
+            VolumeReplica { node: node.clone(), dir, at_ms: None, in_sync: false }
+        }
+    };
 
     state.put_volume(Volume {
         replica: Some(new_replica),
@@ -78,7 +84,7 @@ fn unique_entry(state: &State) -> u64 {
 pub(super) fn stop(state: &mut State, id: &VolumeId) -> OpResult {
     let group = existing_group(state, id)?;
     if group.policy().is_some() || !state.is_ready(&group.first().node) {
-        return Err(stale(format!("the replica of volume {id} is not needed")));
+        return Err(stale_assumption(format!("the replica of volume {id} is not needed")));
     }
 
     for volume in group.to_vec() {
@@ -123,15 +129,11 @@ pub(super) fn require_fresh_snapshot(state: &State, volume: Volume) -> Volume {
 pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[ReplicaReport]) {
     for ReplicaReport { dir, outcome } in reports {
         if *outcome == ReplicationOutcome::Missing {
-            give_up(state, node, dir);
+            mark_missing(state, node, dir);
             continue;
         }
 
-        let mut volumes = state.volumes().records().values();
-        let found = volumes.find_map(|volume| {
-            Some((volume, volume.replica.as_ref().filter(|replica| replica.dir == *dir)?))
-        });
-        let Some((volume, replica)) = found else { continue };
+        let Some((volume, replica)) = find_replica(state, dir) else { continue };
 
         // Only the replica's node may report a stored snapshot, and only the volume's node a
         // failure.
@@ -140,12 +142,13 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
                 // The replica has every write if the volume was idle during the snapshot, and no
                 // task has been placed with it since, which would have raised its generation.
                 let in_sync = *idle_generation == Some(volume.generation);
-                // A repeated report must not take the replica back to an older snapshot. `None`,
-                // for no snapshot yet, is less than any time.
-                if in_sync || (replica.at_ms < Some(*at_ms) && !replica.in_sync) {
+                // A repeated report must not take the replica back to an older snapshot.
+                let is_newer =
+                    !replica.in_sync && replica.at_ms.is_none_or(|known_ms| known_ms < *at_ms);
+                if in_sync || is_newer {
                     let volume = volume.clone();
                     let replica = VolumeReplica { at_ms: Some(*at_ms), in_sync, ..replica.clone() };
-                    store(state, volume, replica);
+                    record_snapshot(state, volume, replica);
                 }
             }
             ReplicationOutcome::Failed { reason } if volume.node == *node && !replica.in_sync => {
@@ -159,9 +162,21 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
     }
 }
 
+/// Finds the current replica that is stored in `dir`, and its volume.
+fn find_replica<'a>(state: &'a State, dir: &VolumeDir) -> Option<(&'a Volume, &'a VolumeReplica)> {
+    for volume in state.volumes().records().values() {
+        if let Some(replica) = &volume.replica
+            && replica.dir == *dir
+        {
+            return Some((volume, replica));
+        }
+    }
+    None
+}
+
 /// Forgets the snapshot of a replica that its node can't find. Its directory isn't discarded,
 /// because the disk may only be unmounted.
-fn give_up(state: &mut State, node: &NodeName, dir: &VolumeDir) {
+fn mark_missing(state: &mut State, node: &NodeName, dir: &VolumeDir) {
     let Some(mut volume) = replaceable(state, node, dir).cloned() else { return };
 
     for replica in volume.replica.iter_mut().chain(&mut volume.retired_replica) {
@@ -197,7 +212,7 @@ pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ReplicaRepor
 
 /// Records that a volume replica has received a newer snapshot, and gives up the older (retired)
 /// replica that it supersedes.
-fn store(state: &mut State, mut volume: Volume, copy: VolumeReplica) {
+fn record_snapshot(state: &mut State, mut volume: Volume, copy: VolumeReplica) {
     let node = &copy.node;
     if volume.replica.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
         state.info(&volume.id, "Replicated", format!("the replica on {node} is complete"));

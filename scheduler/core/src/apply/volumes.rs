@@ -18,38 +18,32 @@ use dray_model::{Task, TaskPhase, Volume, VolumeDir, VolumeId};
 use super::namespaces::check_within;
 use super::volume_expansion::expanded;
 use super::volume_replicas::{existing_group, open_for_writing, release_replicas};
-use super::{stale, volume_bases};
+use super::{stale_assumption, volume_bases};
 use crate::command::ImportedVolume;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
 
-/// Prepares a task's volumes on the node where it is placed, creating missing ones. The old volumes
-/// are detached (kept under another name) if they are on another, lost node, or if the task is
-/// restored from a checkpoint (`from_checkpoint`).
-pub(super) fn place(
-    state: &mut State,
-    task: &TaskId,
-    template: &Template,
-    (node, epoch): (&NodeName, Epoch),
-    from_checkpoint: bool,
-) {
+/// Prepares the volumes of a task that is being placed on `node`, creating missing ones. The old
+/// volumes are detached (kept under another name) if they are on another, lost node, or if the task
+/// is restored from a checkpoint, which brings its own.
+pub(super) fn place(state: &mut State, task: &Task, template: &Template, node: &NodeName) {
     if !template.has_volumes() {
         return;
     }
 
-    let old =
-        state.volumes().of_slot(task).filter(|volume| from_checkpoint || volume.node != *node);
-    let old = old.cloned().collect();
-    detach_with_warning(state, old);
-    ensure_volumes(state, task, template, node, epoch);
+    let id = &task.id;
+    let is_replaced = |volume: &&Volume| task.restore.is_some() || volume.node != *node;
+    let replaced = state.volumes().of_slot(id).filter(is_replaced).cloned().collect();
+    detach_with_warning(state, replaced);
+    ensure_volumes(state, id, template, node, task.epoch);
 
     let project = state
-        .workload(&task.workload)
+        .workload(&id.workload)
         .and_then(|workload| workload.labels.get(PROJECT_LABEL))
         .cloned();
-    for volume in state.volumes().of_slot(task).cloned().collect::<Vec<_>>() {
+    for volume in state.volumes().of_slot(id).cloned().collect::<Vec<_>>() {
         state.put_volume(Volume { project: project.clone(), ..open_for_writing(state, volume) });
     }
 }
@@ -110,30 +104,23 @@ pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     // grouped, and get the same number.
     let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
     for mut volume in volumes {
-        let is_lost = !state.is_ready(&volume.node);
-        let replicas = [&mut volume.replica, &mut volume.retired_replica];
-        let complete_replicas =
-            replicas.map(|replica| replica.take_if(|replica| is_lost && replica.at_ms.is_some()));
-        for replica in complete_replicas.into_iter().flatten() {
-            let at_ms = replica.at_ms.unwrap_or_default();
-            let separate = Volume::new(
-                volume.id.clone(),
-                replica.node.clone(),
-                replica.dir,
-                volume.size_bytes,
-                at_ms,
-            );
-            let separate = Volume { used: true, reserved_bytes: volume.reserved_bytes, ..separate };
-            rescued.entry((replica.node, at_ms)).or_default().push(separate);
+        if !state.is_ready(&volume.node) {
+            for replica in split_off_complete_replicas(&mut volume) {
+                rescued
+                    .entry((replica.node.clone(), replica.created_ms))
+                    .or_default()
+                    .push(replica);
+            }
         }
 
         let volume = discard_copies(state, volume);
         state.put_volume(volume);
     }
 
-    for snapshot in rescued.into_values() {
-        let number = free_number(state, &snapshot[0].id.task);
-        for volume in snapshot {
+    for group in rescued.into_values() {
+        let Some(first) = group.first() else { continue };
+        let number = free_number(state, &first.id.task);
+        for volume in group {
             let id = volume.id.detached(number);
             let node = &volume.node;
             state.info(
@@ -144,6 +131,21 @@ pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
             state.put_volume(Volume { id, ..volume });
         }
     }
+}
+
+/// Takes the complete replicas out of a volume's record, and returns each as a volume of the same
+/// name. The time of its snapshot becomes its creation time.
+fn split_off_complete_replicas(volume: &mut Volume) -> Vec<Volume> {
+    let mut separate = Vec::new();
+    for slot in [&mut volume.replica, &mut volume.retired_replica] {
+        if let Some(replica) = slot.take_if(|replica| replica.at_ms.is_some()) {
+            let at_ms = replica.at_ms.unwrap_or_default();
+            let id = volume.id.clone();
+            let new = Volume::new(id, replica.node, replica.dir, volume.size_bytes, at_ms);
+            separate.push(Volume { used: true, reserved_bytes: volume.reserved_bytes, ..new });
+        }
+    }
+    separate
 }
 
 fn discard_copies(state: &mut State, volume: Volume) -> Volume {
@@ -186,9 +188,7 @@ fn has_run(task: &Task) -> bool {
 /// Deletes a volume and its data at a user's request.
 pub(super) fn delete(state: &mut State, id: &VolumeId) -> OpResult {
     let volume = state.require_volume(id)?.clone();
-    if let Some(task) = state.user_of_volume(&volume) {
-        return Err(Refusal::VolumeInUse { id: id.clone(), task: task.clone() });
-    }
+    check_unused(state, &volume)?;
     remove(state, volume);
     Ok(Reply::Done)
 }
@@ -253,23 +253,20 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
     // A directory that is known, but not as a volume, has become a copy or is about to be removed.
     let dirs_in_use = known_dirs(state, node);
     if unrecorded.iter().any(|volume| dirs_in_use.contains(&volume.dir)) {
-        return Err(stale("the imported volumes haven't been deleted or moved".into()));
+        return Err(stale_assumption("the imported volumes haven't been deleted or moved".into()));
     }
 
-    let has_conflict = imported.iter().any(|volume| is_taken(state, slot, &volume.id, node));
+    let keeps_names = unrecorded.len() == imported.len()
+        && !imported.iter().any(|volume| is_taken(state, slot, &volume.id, node));
+    // Detached volumes share one number, if possible that of the ones which are already recorded.
     let is_unused_number = |number: &u32| {
         unrecorded.iter().all(|volume| state.volume(&volume.id.detached(*number)).is_none())
     };
-    // `None` keeps the requested names. Otherwise the volumes are detached under one number, if
-    // possible that of the ones which are already recorded.
-    let number = if !has_conflict && unrecorded.len() == imported.len() {
-        None
-    } else {
-        Some(recorded_number.filter(is_unused_number).unwrap_or_else(|| free_number(state, slot)))
-    };
+    let number =
+        recorded_number.filter(is_unused_number).unwrap_or_else(|| free_number(state, slot));
 
     for ImportedVolume { id, dir, size_bytes } in unrecorded {
-        let id = number.map_or_else(|| id.clone(), |number| id.detached(number));
+        let id = if keeps_names { id.clone() } else { id.detached(number) };
         state.info(&id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
         state.put_volume(Volume { used: true, ..volume });
@@ -309,36 +306,34 @@ pub(super) fn discard_import(state: &mut State, node: &NodeName, dirs: &[VolumeD
     Ok(Reply::Done)
 }
 
+/// A volume that is being attached, and its new name. A volume that has that name now gets the old
+/// one.
+struct Swap {
+    volume: Volume,
+    new_id: VolumeId,
+}
+
 /// Attaches a volume, such as a detached one, to a task by renaming it to `to`. It swaps names with
 /// the task's current volume. Volumes that were detached together are attached together, unless the
 /// user attaches one of them under a different name.
 pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResult {
     check_within("to", &to.to_string(), id.task.namespace())?;
-    let group = existing_group(state, id)?;
-    let attaches_group = id.is_detached() && id.base_name() == to.name;
-    // Each volume with its new name.
-    let mut swaps = Vec::new();
-    for volume in group.volumes() {
-        if attaches_group {
-            let name = volume.id.base_name().to_owned();
-            swaps.push((volume.clone(), VolumeId { task: to.task.clone(), name }));
-        } else if volume.id == *id {
-            swaps.push((volume.clone(), to.clone()));
-        }
+    let swaps = plan_swaps(state, id, to)?;
+    for swap in &swaps {
+        check_swap(state, swap, &swaps)?;
     }
-    check_attach(state, &swaps)?;
     if id == to || to.is_detached() {
         return Err(Refusal::InvalidAttachTarget { id: to.clone() });
     }
 
     let mut replaced = Vec::new();
-    for (volume, to) in swaps {
+    for Swap { volume, new_id } in swaps {
         state.remove_volume(&volume.id);
-        if let Some(current) = state.volume(&to) {
+        if let Some(current) = state.volume(&new_id) {
             replaced.push(Volume { id: volume.id.clone(), ..current.clone() });
         }
-        state.info(&to, "Attached", format!("attached from {}", volume.id));
-        state.put_volume(Volume { id: to, ..volume });
+        state.info(&new_id, "Attached", format!("attached from {}", volume.id));
+        state.put_volume(Volume { id: new_id, ..volume });
     }
 
     // The replaced volumes take the old names. If those are detached, they aren't replicated.
@@ -353,46 +348,70 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
     Ok(Reply::Done)
 }
 
-/// Refuses to attach volumes that are in use or on a deleted node, or that would leave a task with
-/// volumes on two nodes.
-fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refusal> {
-    for (volume, to) in swaps {
-        let replaced = state.volume(to);
-        for affected in replaced.into_iter().chain([volume]) {
-            if let Some(task) = state.user_of_volume(affected) {
-                return Err(Refusal::VolumeInUse { id: affected.id.clone(), task: task.clone() });
-            }
-        }
+/// Returns the swaps that attach the volume `id` as `to`: one, or one for each volume that was
+/// detached together with it.
+fn plan_swaps(state: &State, id: &VolumeId, to: &VolumeId) -> Result<Vec<Swap>, Refusal> {
+    let group = existing_group(state, id)?;
+    let attaches_group = id.is_detached() && id.base_name() == to.name;
 
-        if state.node(&volume.node).is_none() {
-            let why = format!(
-                "is on deleted node {}; run `clusterctl get volumes` to list other volumes",
-                volume.node
-            );
-            return Err(Refusal::VolumeUnavailable { id: volume.id.clone(), why });
+    let mut swaps = Vec::new();
+    for volume in group.volumes() {
+        if attaches_group {
+            let new_id = VolumeId { task: to.task.clone(), name: volume.id.base_name().to_owned() };
+            swaps.push(Swap { volume: volume.clone(), new_id });
+        } else if volume.id == *id {
+            swaps.push(Swap { volume: volume.clone(), new_id: to.clone() });
         }
+    }
+    Ok(swaps)
+}
 
-        check_same_node(state, swaps, volume, &to.task)?;
-        // In a swap between two tasks, the replaced volume goes to the other task.
-        if let Some(replaced) = replaced
-            && !volume.id.is_detached()
-        {
-            check_same_node(state, swaps, replaced, &volume.id.task)?;
-        }
+/// Refuses one of `all_swaps` if either of its volumes is in use, if the attached one is on a
+/// deleted node, or if a task would end up with volumes on two nodes.
+fn check_swap(state: &State, swap: &Swap, all_swaps: &[Swap]) -> Result<(), Refusal> {
+    let attached = &swap.volume;
+    let replaced = state.volume(&swap.new_id);
+    if let Some(replaced) = replaced {
+        check_unused(state, replaced)?;
+    }
+    check_unused(state, attached)?;
+
+    if state.node(&attached.node).is_none() {
+        let why = format!(
+            "is on deleted node {}; run `clusterctl get volumes` to list other volumes",
+            attached.node
+        );
+        return Err(Refusal::VolumeUnavailable { id: attached.id.clone(), why });
+    }
+
+    check_same_node(state, all_swaps, attached, &swap.new_id.task)?;
+    // If the attached volume comes from a task, that task gets the replaced one in return.
+    if let Some(replaced) = replaced
+        && !attached.id.is_detached()
+    {
+        check_same_node(state, all_swaps, replaced, &attached.id.task)?;
     }
 
     Ok(())
 }
 
+fn check_unused(state: &State, volume: &Volume) -> Result<(), Refusal> {
+    match state.user_of_volume(volume) {
+        Some(task) => Err(Refusal::VolumeInUse { id: volume.id.clone(), task: task.clone() }),
+        None => Ok(()),
+    }
+}
+
 /// Refuses to give a task a volume on another node than the volumes that the task keeps.
 fn check_same_node(
     state: &State,
-    swaps: &[(Volume, VolumeId)],
+    swaps: &[Swap],
     arriving: &Volume,
     task: &TaskId,
 ) -> Result<(), Refusal> {
     for other in state.volumes().of_slot(task) {
-        let is_swapped = swaps.iter().any(|(volume, to)| other.id == volume.id || other.id == *to);
+        let is_swapped =
+            swaps.iter().any(|swap| other.id == swap.volume.id || other.id == swap.new_id);
         if !is_swapped && other.node != arriving.node {
             return Err(Refusal::VolumesOnDifferentNodes {
                 id: arriving.id.clone(),

@@ -16,7 +16,7 @@ use super::daemons::{assign_slots, reassign_slots_of};
 use super::jobs::put_run;
 use super::revisions::put_revision;
 use super::spec_diff::changed_fields;
-use super::{network, secret_checks, volume_expansion, volumes};
+use super::{network, secret_checks, stale_assumption, volume_expansion, volumes};
 use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
@@ -46,7 +46,7 @@ pub(super) fn apply(
     if old.spec.template != spec.template {
         // Only checked for a changed template: after a rollback, the current one may request less
         // than the volumes' size.
-        check_sizes(state, name, &spec.template)?;
+        check_no_volume_shrinks(state, name, &spec.template)?;
     }
 
     if old.labels == *labels && old.spec == spec {
@@ -54,10 +54,10 @@ pub(super) fn apply(
         return Ok(Reply::Workload { change: WorkloadChange::Unchanged, warnings });
     }
 
-    let warning = default_limits_warning(&old.spec, as_written, &spec);
+    let limits_warning = default_limits_warning(&old.spec, as_written, &spec);
     let mut reply = update(state, old, labels.clone(), spec)?;
     if let Reply::Workload { warnings, .. } = &mut reply {
-        warnings.extend(warning);
+        warnings.extend(limits_warning);
     }
 
     Ok(reply)
@@ -129,7 +129,8 @@ pub(super) fn restart(state: &mut State, name: &WorkloadName) -> OpResult {
     let old = editable(state, name)?;
     let revision = old.revision + 1;
     let etag = state.applied().to_string();
-    put_next(state, &old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Restart);
+    let new = Workload { revision, etag, ..old.clone() };
+    put_next_revision(state, &old, new, RevisionOrigin::Restart);
     state.info(name, "Restarting", format!("revision: {revision}"));
     Ok(updated(Vec::new()))
 }
@@ -154,9 +155,7 @@ pub(super) fn delete(state: &mut State, name: &WorkloadName, volumes: bool) -> O
 pub(super) fn remove(state: &mut State, name: &WorkloadName) -> OpResult {
     let old = state.require_workload(name)?.clone();
     if !old.deleting || state.tasks_of(name).next().is_some() {
-        return Err(Refusal::Stale {
-            what: format!("workload {name} is deleted and has no tasks"),
-        });
+        return Err(stale_assumption(format!("workload {name} is deleted and has no tasks")));
     }
 
     state.remove_workload(name);
@@ -240,7 +239,7 @@ pub(super) fn put_new(
 }
 
 /// Stores a workload's next revision. For a job, this starts a new run.
-fn put_next(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
+fn put_next_revision(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
     if new.spec.kind.is_job() { put_run(state, new) } else { put_revision(state, old, new, origin) }
 }
 
@@ -264,68 +263,100 @@ fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
     failed || state.tasks_of(&old.name).any(|task| state.is_done(task))
 }
 
+/// How a change to a workload's task template reaches its tasks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TemplateChange {
+    Unchanged,
+    InPlace,
+    ReplacesTasks,
+}
+
 /// Stores a workload's changed labels and spec. A changed template is applied to the running tasks
 /// in place if possible. Otherwise it starts a new revision, as a changed floating IP does.
 fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> OpResult {
-    let template_changed = old.spec.template != spec.template;
-    let updates_in_place = template_changed
-        && old.spec.template.can_update_in_place(&spec.template)
-        && !has_failed_or_finished(state, &old)
-        && !quota::needs_new_tasks(state, &old, &spec.template);
-    let replaces_tasks = template_changed && !updates_in_place;
-
-    if template_changed {
-        check_feasible(state, &spec.template)?;
-    }
-    if updates_in_place {
-        volume_expansion::check(state, &old, &spec.template)?;
-    }
-
-    let floating_ip_changed = old.spec.floating_ip != spec.floating_ip;
-    let mut warnings = warnings(state, &old.name, &labels, Some(&old.spec), &spec);
-
-    // A cron workload uses the new template from its next run; the active run isn't disturbed.
-    let is_new_revision =
-        (replaces_tasks || floating_ip_changed) && spec.kind != WorkloadKind::Cron;
-    let revision = if is_new_revision { old.revision + 1 } else { old.revision };
-    let message = if is_new_revision {
-        format!("revision: {revision}, {}", describe_scale(&spec))
-    } else {
-        describe_scale(&spec)
-    };
+    let name = &old.name;
+    let template_change = check_template_change(state, &old, &spec.template)?;
+    let mut warnings = warnings(state, name, &labels, Some(&old.spec), &spec);
+    let new = updated_record(state, &old, labels, spec, template_change);
+    let message = describe_update(&old, &new);
 
     // A longer lease applies to running tasks at once. A shorter one waits for their next placement
     // or migration, because their nodes may still rely on the longer one.
-    if spec.lease_ms() > old.spec.lease_ms() {
-        state.lengthen_leases(&old.name, spec.lease_ms());
+    if new.spec.lease_ms() > old.spec.lease_ms() {
+        state.lengthen_leases(name, new.spec.lease_ms());
     }
-
-    // A new schedule counts from now, so that it starts no run for a time in the past.
-    let cron_changed = old.spec.cron != spec.cron;
-    let scheduled_ms = if cron_changed { state.clock_ms() } else { old.scheduled_ms };
-    let etag = state.applied().to_string();
-    let new = Workload { labels, spec, revision, etag, scheduled_ms, ..old.clone() };
-    let message = format!("{message}; changed: {}", changed_fields(&old, &new).join(", "));
-
-    if updates_in_place {
-        state.update_template_in_place(&old.name, revision, &new.spec.template);
+    if template_change == TemplateChange::InPlace {
+        state.update_template_in_place(name, new.revision, &new.spec.template);
         volume_expansion::expand_all(state, &old, &new.spec.template);
     }
 
-    if is_new_revision {
-        put_next(state, &old, new, RevisionOrigin::Apply)
+    if new.revision == old.revision {
+        state.put_workload(new);
     } else {
-        state.put_workload(new)
+        put_next_revision(state, &old, new, RevisionOrigin::Apply);
     }
+    reassign_slots_of(state, name);
 
-    reassign_slots_of(state, &old.name);
-    state.info(&old.name, "Updated", message);
-    if updates_in_place {
-        state.info(&old.name, "UpdatedInPlace", "applied the new values to the running tasks");
-        warnings.extend(overcommit_warning(state, &old.name));
+    state.info(name, "Updated", message);
+    if template_change == TemplateChange::InPlace {
+        state.info(name, "UpdatedInPlace", "applied the new values to the running tasks");
+        warnings.extend(overcommit_warning(state, name));
     }
 
     Ok(updated(warnings))
+}
+
+/// Checks that a workload can change to `template`, and returns how.
+fn check_template_change(
+    state: &State,
+    old: &Workload,
+    template: &Template,
+) -> Result<TemplateChange, Refusal> {
+    if old.spec.template == *template {
+        return Ok(TemplateChange::Unchanged);
+    }
+    check_feasible(state, template)?;
+
+    if !old.spec.template.can_update_in_place(template)
+        || has_failed_or_finished(state, old)
+        || quota::needs_new_tasks(state, old, template)
+    {
+        return Ok(TemplateChange::ReplacesTasks);
+    }
+
+    volume_expansion::check_expandable(state, old, template)?;
+    Ok(TemplateChange::InPlace)
+}
+
+/// Returns a workload with new labels and a new spec, at the next revision if they need one.
+fn updated_record(
+    state: &State,
+    old: &Workload,
+    labels: Labels,
+    spec: WorkloadSpec,
+    template_change: TemplateChange,
+) -> Workload {
+    let needs_new_tasks = template_change == TemplateChange::ReplacesTasks
+        || old.spec.floating_ip != spec.floating_ip;
+    // A cron workload uses the new template from its next run; the active run isn't disturbed.
+    let is_new_revision = needs_new_tasks && spec.kind != WorkloadKind::Cron;
+    let revision = if is_new_revision { old.revision + 1 } else { old.revision };
+
+    // A new schedule counts from now, so that it starts no run for a time in the past.
+    let scheduled_ms = if old.spec.cron == spec.cron { old.scheduled_ms } else { state.clock_ms() };
+
+    let etag = state.applied().to_string();
+    Workload { labels, spec, revision, etag, scheduled_ms, ..old.clone() }
+}
+
+fn describe_update(old: &Workload, new: &Workload) -> String {
+    let scale = describe_scale(&new.spec);
+    let changed = changed_fields(old, new).join(", ");
+    if new.revision == old.revision {
+        format!("{scale}; changed: {changed}")
+    } else {
+        format!("revision: {}, {scale}; changed: {changed}", new.revision)
+    }
 }
 
 /// Returns a warning if an in-place resource increase has overcommitted any of the workload's
@@ -391,7 +422,8 @@ fn warnings(
     }
 
     warnings.extend(rule_warnings(state, name, new));
-    warnings.extend(volume_warnings(state, name, old, new));
+    warnings.extend(existing_volume_warnings(state, name, old, new));
+    warnings.extend(replication_warnings(old, new));
     warnings.extend(secret_checks::warnings(old, new));
     warnings.extend(ingress::warning(state, new));
     warnings.extend(floating_ips::warning(new));
@@ -404,7 +436,22 @@ fn warnings(
         warnings.extend(network::unknown_peers_warning(state, name, new));
     }
 
-    if old.is_some_and(|old| old.node_loss() != new.node_loss()) {
+    if let Some(old) = old {
+        warnings.extend(delayed_effect_warnings(state, name, old, new));
+    }
+
+    warnings
+}
+
+/// Warns about changes that running tasks don't get at once.
+fn delayed_effect_warnings(
+    state: &State,
+    name: &WorkloadName,
+    old: &WorkloadSpec,
+    new: &WorkloadSpec,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if old.node_loss() != new.node_loss() {
         warnings.push(
             "the new onNodeLoss policy applies to each task from its next placement or migration; \
              until then its node uses the old policy"
@@ -412,13 +459,13 @@ fn warnings(
         );
     }
 
-    if old.is_some_and(|old| old.lease != new.lease && old.lease_ms() > new.lease_ms()) {
+    if old.lease != new.lease && old.lease_ms() > new.lease_ms() {
         warnings.push(
             "the shorter lease applies to each task from its next placement or migration".into(),
         );
     }
 
-    if old.is_some_and(|old| old.template == new.template) {
+    if old.template == new.template {
         for image in changed_images(state, name, &new.template) {
             warnings.push(format!(
                 "image {image} has changed since this revision was created; run `clusterctl \
@@ -449,19 +496,19 @@ fn changed_images<'t>(
     changed
 }
 
-/// Collects warnings about volumes that a spec change leaves unused, reuses, replicates or puts at
-/// risk.
-fn volume_warnings(
+/// Warns about existing volumes that a spec change leaves unused or reuses.
+fn existing_volume_warnings(
     state: &State,
     name: &WorkloadName,
     old: Option<&WorkloadSpec>,
     new: &WorkloadSpec,
 ) -> Vec<String> {
     let old_replicas = old.map_or(0, |old| old.replicas);
+    let removed_slots = new.replicas..old_replicas;
+    let added_slots = old_replicas..new.replicas;
+
     let mut warnings = Vec::new();
-    // This range has the slots that a scale-down removes, and the next one those that a scale-up
-    // adds. At least one of the two is empty.
-    if let Some(kept) = volumes_of(state, name, new.replicas..old_replicas, |_| true) {
+    if let Some(kept) = describe_volumes(state, name, removed_slots, |_| true) {
         warnings.push(format!(
             "keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer \
              need"
@@ -470,19 +517,26 @@ fn volume_warnings(
 
     let is_mounted =
         |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
-    if let Some(reused) = volumes_of(state, name, old_replicas..new.replicas, is_mounted) {
+    if let Some(reused) = describe_volumes(state, name, added_slots, is_mounted) {
         warnings.push(format!("reusing existing data in {reused}"));
     }
 
     let template_changed = old.is_none_or(|old| old.template != new.template);
     if template_changed
         && let Some(unmounted) =
-            volumes_of(state, name, 0..new.replicas, |volume| !is_mounted(volume))
+            describe_volumes(state, name, 0..new.replicas, |volume| !is_mounted(volume))
     {
         warnings.push(format!("keeping {unmounted}, which this template doesn't mount"));
     }
 
-    let policy_changed = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
+    warnings
+}
+
+/// Warns about volumes that are replicated although they don't ask for it, and about unreplicated
+/// ones that a node loss would leave behind.
+fn replication_warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let template_changed = old.is_none_or(|old| old.template != new.template);
     let is_replicated = new.template.replication().is_some();
     if template_changed
         && is_replicated
@@ -495,6 +549,7 @@ fn volume_warnings(
         ));
     }
 
+    let policy_changed = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
     let has_unreplicated = new.template.has_volumes() && !is_replicated;
     if policy_changed && has_unreplicated && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
@@ -510,7 +565,7 @@ fn volume_warnings(
 
 /// Formats, for a message, the matching volumes of the workload's tasks whose ordinals are in
 /// `slots`: the first three, and a count of the rest.
-fn volumes_of(
+fn describe_volumes(
     state: &State,
     name: &WorkloadName,
     slots: Range<u32>,
@@ -535,7 +590,11 @@ fn volumes_of(
 
 /// Refuses a template that would shrink existing volumes, because a mounted file system can't
 /// shrink.
-fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Result<(), Refusal> {
+fn check_no_volume_shrinks(
+    state: &State,
+    name: &WorkloadName,
+    template: &Template,
+) -> Result<(), Refusal> {
     let theirs: Vec<&Volume> = state.volumes().of_workload(name).collect();
     let mut violations = Vec::new();
     for (field, wanted) in template.volume_fields() {

@@ -20,12 +20,14 @@ impl CheckpointAssignments {
     /// Computes from the replicated state which checkpoints each node must take or keep.
     pub fn of(state: &State) -> CheckpointAssignments {
         let keepers = keepers(state);
+        let no_nodes = BTreeSet::new();
+
         let mut assignments = CheckpointAssignments::default();
         for checkpoint in state.checkpoints().values() {
-            let file_keepers = keepers.get(&checkpoint.name);
+            let file_keepers = keepers.get(&checkpoint.name).unwrap_or(&no_nodes);
             // Besides the nodes that keep the file, the node that takes the checkpoint may have
             // work.
-            let mut nodes = file_keepers.cloned().unwrap_or_default();
+            let mut nodes = file_keepers.clone();
             nodes.insert(&checkpoint.node);
 
             for node in nodes {
@@ -34,12 +36,8 @@ impl CheckpointAssignments {
                     checkpoint: checkpoint.name.clone(),
                     subject: checkpoint.subject.clone(),
                     action,
-                    holders: addresses(state, checkpoint),
-                    readers: file_keepers
-                        .into_iter()
-                        .flatten()
-                        .map(|name| (*name).clone())
-                        .collect(),
+                    holders: holder_addresses(state, checkpoint),
+                    readers: file_keepers.iter().copied().cloned().collect(),
                 };
 
                 let of_node = assignments.0.entry(node.clone()).or_default();
@@ -71,7 +69,7 @@ impl CheckpointAssignments {
 fn action_for(
     checkpoint: &Checkpoint,
     node: &NodeName,
-    keepers: Option<&BTreeSet<&NodeName>>,
+    keepers: &BTreeSet<&NodeName>,
 ) -> Option<CheckpointAction> {
     match checkpoint.phase {
         CheckpointPhase::Taking => (checkpoint.node == *node).then_some(CheckpointAction::Take {
@@ -80,14 +78,14 @@ fn action_for(
             params: checkpoint.params,
             deadline_ms: checkpoint.deadline_ms,
         }),
-        CheckpointPhase::Ready => keepers?
+        CheckpointPhase::Ready => keepers
             .contains(node)
             .then_some(CheckpointAction::Keep { file: checkpoint.file.clone()? }),
         CheckpointPhase::Failed => None,
     }
 }
 
-fn addresses(state: &State, checkpoint: &Checkpoint) -> Vec<std::net::SocketAddr> {
+fn holder_addresses(state: &State, checkpoint: &Checkpoint) -> Vec<std::net::SocketAddr> {
     let holders = checkpoint.holders.iter().filter_map(|name| state.node(name));
     holders.map(|node| node.info.peer_address).collect()
 }

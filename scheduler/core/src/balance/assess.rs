@@ -58,9 +58,10 @@ pub(super) fn assess_task<'a>(
     let loads = planner.snapshot.loads();
     let decision = decision(planner, task);
     let tradeoff = match &decision {
+        // Without a target, the best node is weighed.
         Decision::Stays => tradeoff(planner, task, node, None),
         Decision::Planned { target } => {
-            // The planner's loads already include this migration.
+            // The planner's loads already include this migration, so weigh it with a new planner.
             let trigger = RebalanceTrigger::Automatic;
             let mut before = Planner::new(planner.state, loads, planner.now_ms, trigger);
             tradeoff(&mut before, task, node, Some(target))

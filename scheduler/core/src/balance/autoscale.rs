@@ -29,9 +29,15 @@ const TOLERANCE_PERCENT: u64 = 10;
 /// changes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Autoscaler {
-    /// For each workload waiting to scale down: when the delay started, and the highest desired
-    /// replica count since.
-    scale_downs: BTreeMap<WorkloadName, (u64, u32)>,
+    scale_downs: BTreeMap<WorkloadName, DelayedScaleDown>,
+}
+
+/// A workload that waits to scale down.
+#[derive(Debug, Clone, Copy)]
+struct DelayedScaleDown {
+    since_ms: u64,
+    /// The highest replica count that was desired since. The workload scales down only that far.
+    replicas: u32,
 }
 
 impl Autoscaler {
@@ -46,30 +52,19 @@ impl Autoscaler {
             let Some(policy) = &workload.spec.autoscaling else { continue };
             let usage = warm_usage(state, loads, workload, now_ms);
             let current = workload.spec.replicas;
-            let exceeds_max = current > policy.max_replicas;
+            let mut replicas = allowed_replicas(workload, policy, &usage);
 
-            let desired =
-                if exceeds_max { current } else { desired_replicas(policy, current, &usage) };
-            let mut replicas = policy.clamp(desired);
+            if replicas < current && current <= policy.max_replicas {
+                let new = DelayedScaleDown { since_ms: now_ms, replicas };
+                let mut delayed = earlier_scale_downs.get(&workload.name).copied().unwrap_or(new);
+                delayed.replicas = delayed.replicas.max(replicas).min(current);
 
-            // Don't scale up during a rolling update, because starting tasks distort the usage.
-            // Scaling down stays possible, because the update may be waiting for the capacity of
-            // surplus tasks.
-            if workload.rollout.is_some() {
-                replicas = replicas.min(current);
-            }
-
-            if replicas < current && !exceeds_max {
-                let (since_ms, highest_desired) =
-                    earlier_scale_downs.get(&workload.name).copied().unwrap_or((now_ms, replicas));
-                // Scale down only to the highest count that was desired during the delay.
-                replicas = replicas.max(highest_desired).min(current);
-
-                if u128::from(now_ms.saturating_sub(since_ms)) < policy.scale_down_delay.as_millis()
-                {
-                    self.scale_downs.insert(workload.name.clone(), (since_ms, replicas));
+                let waited_ms = now_ms.saturating_sub(delayed.since_ms);
+                if u128::from(waited_ms) < policy.scale_down_delay.as_millis() {
+                    self.scale_downs.insert(workload.name.clone(), delayed);
                     continue;
                 }
+                replicas = delayed.replicas;
             }
 
             if replicas != current {
@@ -82,6 +77,20 @@ impl Autoscaler {
 
         ops
     }
+}
+
+/// Returns the replica count that a workload's usage calls for, as far as its policy's bounds and a
+/// rolling update allow.
+fn allowed_replicas(workload: &Workload, policy: &Autoscaling, usage: &[u64]) -> u32 {
+    let current = workload.spec.replicas;
+    // A workload that exceeds `maxReplicas` first goes down to that, whatever its usage.
+    let exceeds_max = current > policy.max_replicas;
+    let desired = if exceeds_max { current } else { desired_replicas(policy, current, usage) };
+    let bounded = policy.clamp(desired);
+
+    // Don't scale up during a rolling update, because starting tasks distort the usage. Scaling
+    // down stays possible, because the update may be waiting for the capacity of surplus tasks.
+    if workload.rollout.is_some() { bounded.min(current) } else { bounded }
 }
 
 fn describe_scaling(policy: &Autoscaling, from: u32, to: u32, usage: &[u64]) -> String {
@@ -110,7 +119,7 @@ fn warm_usage(state: &State, loads: &ClusterLoad, workload: &Workload, now_ms: u
         .filter(|task| is_warm(task, now_ms))
         .filter_map(|task| loads.task(&task.id))
         .filter(|load| load.span_ms >= WARM_UP_MS / 2)
-        .map(|load| millis(load.demand.cpu[0]))
+        .map(|load| millis(load.demand.current_cores()))
         .collect()
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use dray_model::{MigrationReason, Node, Task, TaskId};
 
 use super::planner::{Planner, SEARCH_BUDGET};
-use super::rules::evict;
+use super::rules::migrate_away;
 use crate::command::Preemption;
 use crate::place::room::{DISPLACED_MAX, displaceable, shortfall};
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
@@ -32,41 +32,48 @@ pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
 /// first.
 pub(super) fn free_capacity(planner: &mut Planner<'_>) {
     let state = planner.state;
-    let stuck = unschedulable_tasks(planner);
+    let unschedulable = reserve_for_pending_tasks(planner);
     // A round handles only some of the tasks, so all but the shortest lists start at a different
     // task each time.
-    let mut stuck = planner.rotated(stuck, 4);
-    stuck.truncate(PENDING_TASKS_MAX);
-    stuck.sort_by_key(|(task, _)| Reverse(state.priority_of(task)));
+    let mut unschedulable = planner.rotated_if_longer_than(unschedulable, 4);
+    unschedulable.truncate(PENDING_TASKS_MAX);
+    unschedulable.sort_by_key(|(task, _)| Reverse(state.priority_of(task)));
 
-    for (task, constraints) in stuck {
+    for (task, constraints) in unschedulable {
         // With too little search budget left, a search for migrations could fail although one would
         // help, and tasks would be preempted needlessly.
         if planner.is_done() || planner.search_budget < SEARCH_BUDGET / 2 {
             return;
         }
+        make_room(planner, task, &constraints);
+    }
+}
 
-        let nodes = candidate_nodes(planner, &constraints);
-        let waited_ms = planner.now_ms.saturating_sub(task.observed.since_ms);
-        // Migrations that are only suggested won't free any capacity.
-        if planner.only_suggests()
-            && waited_ms >= PREEMPTION_DELAY_MS
-            && let Some(preempting) = with_preemption(planner, task, &constraints, &nodes)
-        {
-            *planner = preempting;
-            continue;
-        }
+/// Makes room for one pending task: by migrations or, once it has waited long enough, by a
+/// preemption.
+fn make_room(planner: &mut Planner<'_>, pending: &Task, constraints: &Constraints) {
+    let nodes = candidate_nodes(planner, constraints);
+    let waited_ms = planner.now_ms.saturating_sub(pending.observed.since_ms);
 
-        if fit_by_migration(planner, task, &constraints, &nodes) || planner.only_suggests() {
-            continue;
-        }
+    // Migrations that are only suggested won't free any capacity, so a preemption comes first.
+    if planner.only_suggests()
+        && waited_ms >= PREEMPTION_DELAY_MS
+        && let Some(preempting) = with_preemption(planner, pending, constraints, &nodes)
+    {
+        *planner = preempting;
+        return;
+    }
 
-        // In a large cluster each round tries different nodes, so wait for more rounds to fail.
-        let tried_all_nodes = !planner.is_done() && nodes.len() <= NODES_TRIED;
-        if waited_ms >= if tried_all_nodes { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS }
-        {
-            migrate_or_preempt(planner, task, &constraints, &nodes);
-        }
+    let fits = try_fit_by_migration(planner, pending, constraints, &nodes);
+    if fits || planner.only_suggests() {
+        return;
+    }
+
+    // In a large cluster each round tries different nodes, so wait for more rounds to fail.
+    let tried_all_nodes = !planner.is_done() && nodes.len() <= NODES_TRIED;
+    let delay_ms = if tried_all_nodes { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS };
+    if waited_ms >= delay_ms {
+        migrate_or_preempt(planner, pending, constraints, &nodes);
     }
 }
 
@@ -84,61 +91,67 @@ fn migrate_or_preempt<'a>(
     migrating.is_last_resort = true;
     migrating.search_budget = SEARCH_BUDGET / 2;
 
-    if !fit_by_migration(&mut migrating, pending, constraints, nodes) {
+    if !try_fit_by_migration(&mut migrating, pending, constraints, nodes) {
         *planner = preempting;
         return;
     }
 
     // Migrations would do. If one of them has just failed and may not be retried yet, plan nothing:
-    // waiting for the retry is better than preempting. A task without a retry time has passed the
-    // ordinary checks instead, and passes here because `None` is less than any time.
-    let mut newly_migrated =
-        migrating.touched.difference(&planner.touched).filter_map(|id| planner.state.task(id));
-    if newly_migrated.all(|task| task.migration_history.urgent_retry_ms() <= Some(planner.now_ms)) {
-        (migrating.is_last_resort, migrating.search_budget) =
-            (false, planner.search_budget.min(migrating.search_budget));
-        *planner = migrating;
+    // waiting for the retry is better than preempting.
+    let must_await_retry = migrating
+        .displaced
+        .difference(&planner.displaced)
+        .filter_map(|id| planner.state.task(id)?.migration_history.urgent_retry_ms())
+        .any(|retry_ms| retry_ms > planner.now_ms);
+    if must_await_retry {
+        return;
     }
+
+    // Keep the migrations, but not the exceptions under which they were found.
+    migrating.is_last_resort = false;
+    migrating.search_budget = migrating.search_budget.min(planner.search_budget);
+    *planner = migrating;
 }
 
-/// Returns the pending tasks that fit on no node, even after planned departures. Of tasks with
-/// identical requirements, only the first is included.
-fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
+/// Reserves the capacity that is already being freed, by preemptions or other departures, for the
+/// pending tasks that wait for it. Returns the pending tasks that fit on no node even so. Of tasks
+/// with identical requirements, only the first is included.
+fn reserve_for_pending_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
     let state = planner.state;
     let snapshot = &mut planner.snapshot;
-    snapshot.remove_stopping();
+    snapshot.mark_stopping_as_leaving();
 
-    let mut stuck = Vec::new();
+    let mut unschedulable = Vec::new();
     for workload in by_priority(state) {
-        let mut has_checked_common = false;
+        let mut has_answer_for_untied = false;
         for (task, needs) in tasks_to_place(state, workload).take(PENDING_TASKS_MAX) {
-            // Tasks that are tied to no node have the same requirements, so one stands for all.
-            let is_common = needs.pinned.is_none() && task.nominated_node.is_none();
-            if is_common && has_checked_common {
+            // Tasks that are tied to no node have the same requirements. Once one of them fits now
+            // or fits nowhere, that holds for all.
+            let is_untied = needs.pinned.is_none() && task.nominated_node.is_none();
+            if is_untied && has_answer_for_untied {
                 continue;
             }
 
             let constraints = Constraints::new(snapshot, &workload.name, needs);
-            // A task for which capacity is already being freed, by a preemption or by other
-            // departures, only needs that capacity reserved.
             if constraints.reserve_nominated(snapshot, task).is_some() {
                 continue;
             }
 
-            let fits = state
+            let fits_now = state
                 .nodes()
                 .values()
                 .any(|node| constraints.check(snapshot, node, Horizon::Now).is_ok());
-            if !fits && constraints.reserve_after_departures(snapshot).is_some() {
-                continue;
+            if !fits_now {
+                if constraints.reserve_after_departures(snapshot).is_some() {
+                    continue;
+                }
+                unschedulable.push((task, constraints));
             }
-
-            has_checked_common |= is_common;
-            stuck.extend((!fits).then_some((task, constraints)));
+            has_answer_for_untied |= is_untied;
         }
     }
 
-    stuck
+    unschedulable
 }
 
 /// Returns the nodes where the pending task would fit if other tasks left, those with the smallest
@@ -150,7 +163,7 @@ fn candidate_nodes<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> 
             nodes.push(node);
         }
     }
-    planner.spend(planner.state.nodes().len() / 2);
+    planner.spend_search_budget(planner.state.nodes().len() / 2);
 
     nodes.sort_by_cached_key(|node| {
         let reserved = planner.snapshot.reserved(&node.name, Horizon::AfterDepartures);
@@ -182,7 +195,7 @@ fn fits_when_empty(needs: &TaskRequirements, node: &Node) -> bool {
 
 /// Tries to make a pending task fit on one of `nodes` by migrating other tasks away. Returns
 /// whether it has planned that. Otherwise the plan is unchanged.
-fn fit_by_migration<'a>(
+fn try_fit_by_migration<'a>(
     planner: &mut Planner<'a>,
     pending: &Task,
     constraints: &Constraints,
@@ -190,14 +203,15 @@ fn fit_by_migration<'a>(
 ) -> bool {
     // Try the most promising nodes, plus a rotating sample of the rest.
     let (best, rest) = nodes.split_at(nodes.len().min(NODES_TRIED / 2));
-    let rest = planner.rotated(rest.to_vec(), NODES_TRIED / 2);
+    let rest = planner.rotated_if_longer_than(rest.to_vec(), NODES_TRIED / 2);
 
     for node in best.iter().chain(&rest).take(NODES_TRIED) {
         let reason =
             MigrationReason::Capacity { waiting: pending.id.clone(), node: node.name.clone() };
+        // `attempt` works on a copy of the planner, and keeps it only on success.
         let fits = planner.attempt(|trial| {
             vacate(trial, constraints, node, |trial, task| {
-                !trial.is_done() && evict(trial, task, &reason).is_ok()
+                !trial.is_done() && migrate_away(trial, task, &reason).is_ok()
             })
         });
         if fits {
@@ -292,8 +306,8 @@ impl Preemptor<'_> {
                 return false;
             }
 
-            planner.touched.insert(&task.id);
-            planner.snapshot.remove(task);
+            planner.displaced.insert(&task.id);
+            planner.snapshot.mark_leaving(task);
             victims.push(task.id.clone());
             true
         });
@@ -324,15 +338,19 @@ fn vacate<'a>(
     mut try_remove: impl FnMut(&mut Planner<'a>, &'a Task) -> bool,
 ) -> bool {
     for removed_count in 0..=DISPLACED_MAX {
-        let Err(blocker) = constraints.check(&planner.snapshot, node, Horizon::AfterDepartures)
-        else {
-            constraints.reserve(&mut planner.snapshot, &node.name);
-            return removed_count > 0;
+        let blocker = match constraints.check(&planner.snapshot, node, Horizon::AfterDepartures) {
+            Ok(()) => {
+                constraints.reserve(&mut planner.snapshot, &node.name);
+                return removed_count > 0;
+            }
+            Err(blocker) => blocker,
         };
 
         let mut tasks = displaceable(&planner.snapshot, constraints, node, &blocker);
-        tasks.retain(|task| !planner.touched.contains(&task.id));
-        if !tasks.into_iter().any(|task| try_remove(planner, task)) {
+        tasks.retain(|task| !planner.displaced.contains(&task.id));
+        // `any` stops at the first success, so only one task leaves.
+        let has_removed_one = tasks.into_iter().any(|task| try_remove(planner, task));
+        if !has_removed_one {
             return false;
         }
     }

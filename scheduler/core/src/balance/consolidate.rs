@@ -36,15 +36,11 @@ pub(super) fn consolidate(planner: &mut Planner<'_>) {
     while !planner.is_done() && !planner.is_quiet && empty_one(planner) {}
 }
 
-/// Returns the schedulable nodes with recent metrics that are in use, or those that are empty if
-/// `in_use` is false.
-fn nodes<'a>(planner: &mut Planner<'a>, in_use: bool) -> Vec<(&'a Node, NodeLoad)> {
-    planner.spend(planner.state.nodes().len() / 2);
-    let open =
-        planner.state.nodes().values().filter(|node| {
-            node.is_schedulable() && planner.snapshot.is_in_use(&node.name) == in_use
-        });
-    open.filter_map(|node| Some((node, *planner.snapshot.load(&node.name)?))).collect()
+/// Returns the schedulable nodes with recent metrics.
+fn measured_nodes<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Node, NodeLoad)> {
+    planner.spend_search_budget(planner.state.nodes().len() / 2);
+    let schedulable = planner.state.nodes().values().filter(|node| node.is_schedulable());
+    schedulable.filter_map(|node| Some((node, *planner.snapshot.load(&node.name)?))).collect()
 }
 
 /// Tries to relieve overloaded nodes by migrating tasks to one empty node, largest first. Returns
@@ -55,7 +51,8 @@ fn activate_node(planner: &mut Planner<'_>) -> bool {
         return false;
     }
 
-    let mut empty = nodes(planner, false);
+    let mut empty = measured_nodes(planner);
+    empty.retain(|(node, _)| !planner.snapshot.is_in_use(&node.name));
     empty.sort_by_key(|(node, _)| Reverse(node.info.capacity.cpu_millis));
 
     // Try only one of several identical nodes.
@@ -69,7 +66,8 @@ fn activate_node(planner: &mut Planner<'_>) -> bool {
 /// Tries to plan migrating all tasks off one of the smallest and least loaded nodes. Returns
 /// whether it did.
 fn empty_one(planner: &mut Planner<'_>) -> bool {
-    let mut in_use = nodes(planner, true);
+    let mut in_use = measured_nodes(planner);
+    in_use.retain(|(node, _)| planner.snapshot.is_in_use(&node.name));
     in_use.sort_by_cached_key(|(node, load)| {
         (node.info.capacity.cpu_millis, load.utilization_permille())
     });
@@ -80,7 +78,7 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
             break;
         }
 
-        let Some(tasks) = all_migratable(planner, node) else { continue };
+        let Some(tasks) = tasks_if_all_migratable(planner, node) else { continue };
         tried += 1;
         let remaining_nodes: Vec<&Node> = in_use
             .iter()
@@ -89,7 +87,7 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
             .collect();
 
         let is_emptied = planner.attempt(|trial| {
-            empty(trial, node, load.cores, &tasks, &remaining_nodes)
+            try_empty(trial, node, load.cores, &tasks, &remaining_nodes)
                 && survives_node_loss(trial, &remaining_nodes)
         });
         if is_emptied {
@@ -102,7 +100,7 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
 
 /// Returns the tasks that keep a node in use, largest first. `None` if one of them can't migrate or
 /// a task is migrating to the node.
-fn all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
+fn tasks_if_all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
     let state = planner.state;
     let is_target = planner.plan.migrations.iter().any(|planned| planned.target == node.name)
         || state.migrations().values().any(|m| m.is_undecided() && m.target == node.name);
@@ -126,9 +124,9 @@ fn all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a 
     Some(tasks)
 }
 
-/// Plans the migration of a node's `tasks` to `others`. Returns false if one can't migrate, or if
-/// the migrations cost more than keeping the node in use.
-fn empty<'a>(
+/// Plans the migration of a node's `tasks` to `remaining_nodes`. Returns false if one can't
+/// migrate, or if the migrations cost more than keeping the node in use.
+fn try_empty<'a>(
     planner: &mut Planner<'a>,
     source: &Node,
     source_cores: f32,
@@ -139,9 +137,7 @@ fn empty<'a>(
 
     for &task in tasks {
         let Ok(constraints) = planner.check_migratable(task) else { return false };
-        // This is the search budget, which bounds planning time and has nothing to do with the
-        // rent.
-        planner.spend(remaining_nodes.len() / 8);
+        planner.spend_search_budget(remaining_nodes.len() / 8);
         let Some(target) = cheapest_target(planner, &constraints, source, remaining_nodes) else {
             return false;
         };
@@ -199,10 +195,9 @@ fn cheapest_target<'a>(
         by_cost.then(other.utilization_permille.cmp(&one.utilization_permille))
     });
 
-    // Lower scores are better. `above_load` is the part of a score that outranks load.
-    let source_fit = constraints.fit(snapshot, source).above_load();
+    let source_penalty = constraints.soft_rule_penalty(snapshot, source).outranking_load();
     targets.into_iter().find(|target| {
-        constraints.fit(snapshot, target.node).above_load() <= source_fit
+        constraints.soft_rule_penalty(snapshot, target.node).outranking_load() <= source_penalty
             && constraints.check(snapshot, target.node, Horizon::Now).is_ok()
             && planner.accepts(constraints, target.node)
     })

@@ -10,12 +10,12 @@ use super::assess::{NodeAssessment, TaskAssessment, assess_node, assess_task};
 use super::capacity::PREEMPTION_DELAY_MAX_MS;
 use super::planner::Planner;
 use super::relief::{cores, explain_no_relief, percent};
-use super::rules::{check_current_node, evict};
+use super::rules::{check_current_node, migrate_away};
 use super::{RebalanceTrigger, expected_freeze_ms, run_passes};
 use crate::command::PlannedMigration;
 use crate::load::{ClusterLoad, TaskLoad};
 use crate::place::mebibytes;
-use crate::place::waiting::reason;
+use crate::place::waiting::{self, silent_reason};
 use crate::state::State;
 
 /// What `clusterctl why` shows: sentences for people, and their numbers for programs.
@@ -66,18 +66,21 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
     let mut tasks = Vec::new();
     match node {
         None => {
-            lines.push(("Pending", reason(state, task)));
+            lines.push(("Pending", waiting::reason(state, task)));
             lines.push(("Capacity", capacity_outlook(&planner, loads, task)));
         }
-        Some(node) if !node.is_responsive() => lines.push(("Unknown", reason(state, task))),
+        Some(node) if !node.is_responsive() => {
+            lines.push(("Unknown", waiting::reason(state, task)))
+        }
         Some(node) => {
             if let Some(TaskLoad { demand, .. }) = loads.task(&task.id) {
-                let cpu = cores(demand.cpu[0]);
-                let memory = mebibytes(demand.memory_bytes).0 >> 20;
-                lines.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
+                let cpu = cores(demand.current_cores());
+                let MemoryBytes(bytes) = mebibytes(demand.memory_bytes);
+                let memory_mib = bytes >> 20;
+                lines.push(("Usage", format!("{cpu}, {memory_mib} MiB of memory")));
             }
 
-            lines.push(("Node", format!("{}: {}", node.name, describe(assessed.as_ref()))));
+            lines.push(("Node", format!("{}: {}", node.name, describe_load(assessed.as_ref()))));
             lines.extend(failing_probes(state, node));
 
             lines.push(verdict(&mut planner, task, node));
@@ -85,7 +88,7 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
         }
     }
 
-    lines.extend(caveat(&planner));
+    lines.extend(balancer_mode_note(&planner));
     Explanation { lines, node: assessed, tasks }
 }
 
@@ -114,16 +117,10 @@ fn failing_probes(state: &State, node: &Node) -> Vec<Line> {
 pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64) -> Explanation {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     let assessed = assess_node(&planner, node);
-    let mut lines = vec![("Load", describe(assessed.as_ref()))];
-    let reasons_to_refuse = [
-        (node.cordoned, "the node is cordoned"),
-        (node.disk_pressure, "the node is under disk pressure"),
-        (node.silent, &crate::place::waiting::silent_reason(&node.name)),
-    ];
-    for (_, why) in reasons_to_refuse.iter().filter(|(applies, _)| *applies) {
+    let mut lines = vec![("Load", describe_load(assessed.as_ref()))];
+    for why in reasons_to_refuse_tasks(node) {
         lines.push(("Closed", format!("accepts no new tasks: {why}")));
     }
-
     lines.extend(failing_probes(state, node));
     for taint in &node.taints {
         lines.push(("Taint", format!("accepts only tasks that tolerate {taint}")));
@@ -134,23 +131,45 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
         arriving.map(|planned| ("Incoming", format!("{}; {}", planned.task, planned.reason))),
     );
 
-    let mut busiest: Vec<&Task> =
-        state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
-    // `cpu[0]` is the newest sample. It is never negative, so its bits sort like its value.
-    busiest.sort_by_cached_key(|task| Reverse(planner.snapshot.demand(task).cpu[0].to_bits()));
-
     let mut tasks = Vec::new();
-    for task in busiest.into_iter().take(TASKS_EXPLAINED) {
+    for task in busiest_tasks(&planner, node) {
         tasks.push(assess_task(&mut planner, task, node));
         let (topic, text) = verdict(&mut planner, task, node);
-        lines.push((
-            topic,
-            format!("{} ({}): {text}", task.id, cores(planner.snapshot.demand(task).cpu[0])),
-        ));
+        let cpu = cores(planner.snapshot.demand(task).current_cores());
+        lines.push((topic, format!("{} ({cpu}): {text}", task.id)));
     }
 
-    lines.extend(caveat(&planner));
+    lines.extend(balancer_mode_note(&planner));
     Explanation { lines, node: assessed, tasks }
+}
+
+fn reasons_to_refuse_tasks(node: &Node) -> Vec<String> {
+    let mut reasons = Vec::new();
+    if node.cordoned {
+        reasons.push("the node is cordoned".into());
+    }
+    if node.disk_pressure {
+        reasons.push("the node is under disk pressure".into());
+    }
+    if node.silent {
+        reasons.push(silent_reason(&node.name));
+    }
+    reasons
+}
+
+/// Returns the few measured tasks on a node that currently need the most CPU.
+fn busiest_tasks<'a>(planner: &Planner<'a>, node: &Node) -> Vec<&'a Task> {
+    let state = planner.state;
+    let loads = planner.snapshot.loads();
+    let mut tasks: Vec<&Task> =
+        state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
+
+    // Demand is never negative, so its bits sort like its value.
+    tasks.sort_by_cached_key(|task| {
+        Reverse(planner.snapshot.demand(task).current_cores().to_bits())
+    });
+    tasks.truncate(TASKS_EXPLAINED);
+    tasks
 }
 
 /// Returns the event that put a task on its node, and any later preemptions and the latest aborted
@@ -163,6 +182,7 @@ fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = 
     let events = state.events().iter().rev();
     for event in events.filter(|event| event.object == object && event.at_ms >= task.created_ms) {
         match event.reason.as_str() {
+            // An abort is shown only if nothing newer is.
             "MigrationAborted" if lines.is_empty() => {
                 lines.push(("Aborted", event.message.clone()))
             }
@@ -186,7 +206,7 @@ fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = 
     lines.into_iter().rev()
 }
 
-fn describe(node: Option<&NodeAssessment>) -> String {
+fn describe_load(node: Option<&NodeAssessment>) -> String {
     let Some(node) = node else { return "no recent metrics".into() };
 
     let load = &node.load;
@@ -220,20 +240,26 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
         );
     }
 
-    let why = match (check_current_node(planner, task, node), planner.check_migratable(task)) {
-        (Err(violation), _) => {
-            let reason = MigrationReason::Placement { detail: violation.to_string() };
-            // Try the migration on a copy of the planner, only to learn what prevents it.
-            let why = evict(&mut planner.clone(), task, &reason)
-                .err()
-                .unwrap_or_else(|| "its migration is deferred to a later round".into());
-            format!("{} violates the task's placement rules ({violation}), but {why}", node.name)
-        }
-        (Ok(()), Err(why)) => why,
-        (Ok(()), Ok(constraints)) => explain_no_relief(planner, task, &constraints, node),
-    };
+    let rules_met = check_current_node(planner, task, node);
+    let migratable = planner.check_migratable(task);
+    if let Err(violation) = rules_met {
+        let reason = MigrationReason::Placement { detail: violation.to_string() };
+        // Try the migration on a copy of the planner, only to learn what prevents it.
+        let why = match migrate_away(&mut planner.clone(), task, &reason) {
+            Ok(()) => "its migration is deferred to a later round".into(),
+            Err(why) => why,
+        };
+        let name = &node.name;
+        return (
+            "Stays",
+            format!("{name} violates the task's placement rules ({violation}), but {why}"),
+        );
+    }
 
-    ("Stays", why)
+    match migratable {
+        Ok(constraints) => ("Stays", explain_no_relief(planner, task, &constraints, node)),
+        Err(why) => ("Stays", why),
+    }
 }
 
 /// Describes the planned migrations and preemptions that would make a pending task fit.
@@ -261,26 +287,21 @@ fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
 
 /// Returns a note for `clusterctl why` on how the balancer's mode or its configured quiet hours
 /// restrict migrations.
-fn caveat(planner: &Planner<'_>) -> Option<Line> {
+fn balancer_mode_note(planner: &Planner<'_>) -> Option<Line> {
     let mode = planner.state.balancer().mode;
-    match (mode.migrates(), planner.is_quiet) {
-        (false, _) => Some((
-            "Balancer",
-            format!("mode is `{mode}`: only `clusterctl rebalance` starts migrations"),
-        )),
-        (true, true) => {
-            let why = if planner.state.open_maintenance().is_some() {
-                "maintenance"
-            } else {
-                "quiet hours"
-            };
-            Some(("Balancer", format!("{why}: no migrations for CPU contention or spread")))
-        }
-        (true, false) => (mode == BalancerMode::Consolidate).then(|| {
-            let text = "consolidation empties a node once all its tasks can migrate and have 5 \
-                        min of metrics, if the other nodes could run everything even after losing \
-                        the largest of them";
-            ("Balancer", text.into())
-        }),
-    }
+    let note = if !mode.migrates() {
+        format!("mode is `{mode}`: only `clusterctl rebalance` starts migrations")
+    } else if planner.is_quiet {
+        let why =
+            if planner.state.open_maintenance().is_some() { "maintenance" } else { "quiet hours" };
+        format!("{why}: no migrations for CPU contention or spread")
+    } else if mode == BalancerMode::Consolidate {
+        "consolidation empties a node once all its tasks can migrate and have 5 min of metrics, if \
+         the other nodes could run everything even after losing the largest of them"
+            .into()
+    } else {
+        return None;
+    };
+
+    Some(("Balancer", note))
 }

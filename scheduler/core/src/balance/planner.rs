@@ -74,7 +74,7 @@ pub(super) struct Planner<'a> {
     pub(super) search_budget: usize,
     pub(super) plan: BalancePlan,
     /// Tasks that the balancing plan already migrates or preempts.
-    pub(super) touched: BTreeSet<&'a TaskId>,
+    pub(super) displaced: BTreeSet<&'a TaskId>,
     rates: LinkRates<'a>,
     trigger: RebalanceTrigger,
     migrations_left: u32,
@@ -110,7 +110,7 @@ impl<'a> Planner<'a> {
             is_last_resort: false,
             search_budget: SEARCH_BUDGET,
             plan: BalancePlan::default(),
-            touched: BTreeSet::new(),
+            displaced: BTreeSet::new(),
             rates: LinkRates::of(state),
             trigger,
             migrations_left: match trigger {
@@ -141,7 +141,7 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn finish(mut self) -> BalancePlan {
-        self.plan.blocked.retain(|blocked| !self.touched.contains(&blocked.task));
+        self.plan.blocked.retain(|blocked| !self.displaced.contains(&blocked.task));
         BalancePlan { loads: self.snapshot.into_changed_loads(), ..self.plan }
     }
 
@@ -156,13 +156,13 @@ impl<'a> Planner<'a> {
         self.search_budget == 0 || self.migrations_left == 0
     }
 
-    pub(super) fn spend(&mut self, effort: usize) {
+    pub(super) fn spend_search_budget(&mut self, effort: usize) {
         self.search_budget = self.search_budget.saturating_sub(effort);
     }
 
     /// Rotates a list longer than `short` by a different offset in each balancing round. A pass may
     /// stop before the end of the list, so a fixed order would starve the later items.
-    pub(super) fn rotated<T>(&self, mut items: Vec<T>, short: usize) -> Vec<T> {
+    pub(super) fn rotated_if_longer_than<T>(&self, mut items: Vec<T>, short: usize) -> Vec<T> {
         if items.len() > short {
             let start =
                 (self.now_ms.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % items.len() as u64;
@@ -192,14 +192,18 @@ impl<'a> Planner<'a> {
     /// # Errors
     /// A user-facing reason why the balancer won't migrate the task.
     pub(super) fn check_migratable(&mut self, task: &'a Task) -> Result<Constraints, String> {
-        self.check_settled(task)?;
+        self.check_not_deferred(task)?;
         let request = MigrationRequest::new(&task.id);
         let (constraints, policy, source) =
             migration_constraints(&self.snapshot, request).map_err(|why| why.to_string())?;
         check_preflight(task).map_err(|why| why.to_string())?;
         // Resolving a topology spread has visited every node. Other constraints cost a small, fixed
         // amount of the search budget.
-        self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
+        self.spend_search_budget(if constraints.has_topology_spread() {
+            self.state.nodes().len()
+        } else {
+            10
+        });
 
         if !policy.automatic {
             Err("its workload sets `migration: {automatic: false}`".into())
@@ -230,18 +234,20 @@ impl<'a> Planner<'a> {
     /// Checks that nothing defers a task's migration: another step of this plan, a rolling update,
     /// or its recent migrations. If the alternative is a preemption, only the first counts, until
     /// too many attempts have failed.
-    fn check_settled(&self, task: &Task) -> Result<(), String> {
-        let is_current =
-            |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
+    fn check_not_deferred(&self, task: &Task) -> Result<(), String> {
         let history = task.migration_history;
         let now_ms = self.now_ms;
         let backoff_minutes = history.backoff_ms(now_ms).div_ceil(60_000);
+        let has_urgent_attempts_left = history.urgent_retry_ms().is_some();
+        let is_up_to_date = self.state.workload(&task.id.workload).is_some_and(|workload| {
+            workload.rollout.is_none() && workload.revision == task.revision
+        });
 
-        if self.touched.contains(&task.id) {
+        if self.displaced.contains(&task.id) {
             Err("this plan already migrates or preempts it".into())
-        } else if self.is_last_resort && history.urgent_retry_ms().is_some() {
+        } else if self.is_last_resort && has_urgent_attempts_left {
             Ok(())
-        } else if !self.state.workload(&task.id.workload).is_some_and(is_current) {
+        } else if !is_up_to_date {
             Err("a rolling update of its workload is in progress".into())
         } else if backoff_minutes > 0 {
             Err(format!("its last migration was aborted; retrying in {backoff_minutes} min"))
@@ -280,7 +286,7 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn rank(&mut self, constraints: Constraints) -> Ranking<'a> {
-        self.spend(self.state.nodes().len());
+        self.spend_search_budget(self.state.nodes().len());
         Ranking::new(&self.snapshot, constraints)
     }
 
@@ -292,7 +298,8 @@ impl<'a> Planner<'a> {
         let effort = FIXED_PRICE
             + PRICE_PER_FROZEN_S * frozen_s
             + PRICE_PER_GIB * demand.memory_bytes / (1 << 30) as f32;
-        let once = self.scaled(effort, source_cores) + frozen_s * demand.cpu[0] / PAYBACK_S;
+        let once =
+            self.scaled(effort, source_cores) + frozen_s * demand.current_cores() / PAYBACK_S;
         once * task.migration_history.recent(self.now_ms).exp2()
     }
 
@@ -324,7 +331,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Adds a migration to the balancing plan. The task must have passed
-    /// [`Planner::check_migratable`]. Returns `false` if the plan is full.
+    /// [`Planner::check_migratable`]. Returns `false` if the plan is full, or if the task's
+    /// disruption budget is used up.
     pub(super) fn migrate(
         &mut self,
         task: &'a Task,
@@ -340,7 +348,7 @@ impl<'a> Planner<'a> {
             *self.migrations_by_node.entry(node).or_default() += 1;
         }
 
-        self.touched.insert(&task.id);
+        self.displaced.insert(&task.id);
         self.snapshot.migrate(task, target);
         self.plan.migrations.push(PlannedMigration {
             task: task.id.clone(),

@@ -36,6 +36,14 @@ struct Candidate<'a> {
     constraints: Constraints,
 }
 
+/// A migration that would lower the total contention cost by more than it costs itself.
+struct GainfulMigration<'a, 'c> {
+    gain: f32,
+    candidate: &'c Candidate<'a>,
+    target: &'a Node,
+    target_load: NodeLoad,
+}
+
 /// What migrating a task would gain and cost, in cores of unmet demand.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tradeoff {
@@ -80,7 +88,7 @@ pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
         .filter(|node| !node.draining && is_contended(planner, node))
         .collect();
 
-    let mut nodes = planner.rotated(nodes, SOURCES_MAX);
+    let mut nodes = planner.rotated_if_longer_than(nodes, SOURCES_MAX);
     nodes.sort_by_key(|node| {
         !planner.snapshot.load(&node.name).is_some_and(NodeLoad::is_short_of_memory)
     });
@@ -119,6 +127,7 @@ pub(super) fn relieve_onto<'a>(
         let source = sources[index];
         if let Some(gain) = relieve_once(planner, source, targets) {
             gained += gain;
+            // The node may still be contended, so it gets another turn at its lower cost.
             queue.push((ordered_cost(planner, source), Reverse(index)));
         }
     }
@@ -149,6 +158,29 @@ fn relieve_once<'a>(
         return None;
     }
 
+    let Some(best) = search_migration(planner, source, &load, &candidates, targets) else {
+        for candidate in &candidates {
+            planner.record_blocked(candidate.task, |planner| {
+                explain_no_relief(planner, candidate.task, &candidate.constraints, source)
+            });
+        }
+        return None;
+    };
+
+    let reason = MigrationReason::Contention { detail: describe_contention(source, &load, &best) };
+    let is_planned = planner.migrate(best.candidate.task, &best.target.name, reason);
+    if is_planned { Some(best.gain) } else { None }
+}
+
+/// Searches `targets` in batches, and returns the most gainful migration of the first batch that
+/// has an admissible one. A large cluster thus isn't searched in full.
+fn search_migration<'a, 'c>(
+    planner: &mut Planner<'a>,
+    source: &Node,
+    source_load: &NodeLoad,
+    candidates: &'c [Candidate<'a>],
+    targets: &[&'a Node],
+) -> Option<GainfulMigration<'a, 'c>> {
     let targets: Vec<&Node> = targets
         .iter()
         .copied()
@@ -156,34 +188,18 @@ fn relieve_once<'a>(
         .take(TARGETS_MAX)
         .collect();
 
-    // Take the best pair of the first batch that has an admissible one, so that a large cluster
-    // isn't searched in full.
     for batch in targets.chunks(TARGET_BATCH_SIZE) {
-        let pairs = gainful_pairs(planner, &load, &candidates, batch);
-        planner.spend(TARGET_BATCH_SIZE + pairs.len() / 4);
+        let migrations = gainful_migrations(planner, source_load, candidates, batch);
+        planner.spend_search_budget(TARGET_BATCH_SIZE + migrations.len() / 4);
 
-        for (gain, candidate, target) in pairs {
-            if !admits(planner, candidate, (source, &load), target) {
-                continue;
+        for migration in migrations {
+            if is_admissible(planner, source, source_load, &migration) {
+                return Some(migration);
             }
-
-            // `gainful_pairs` returns only targets whose load is known.
-            let target_load = planner.snapshot.load(&target.name)?;
-            let detail = reason(source, &load, &candidate.demand, (target, target_load));
-            let reason = MigrationReason::Contention { detail };
-            let is_planned = planner.migrate(candidate.task, &target.name, reason);
-            return if is_planned { Some(gain) } else { None };
         }
-
         if planner.is_done() {
             break;
         }
-    }
-
-    for candidate in &candidates {
-        planner.record_blocked(candidate.task, |planner| {
-            explain_no_relief(planner, candidate.task, &candidate.constraints, source)
-        });
     }
 
     None
@@ -222,7 +238,7 @@ fn helpful_departures<'a>(
 ) -> Vec<(&'a Task, Demand, f32)> {
     let mut helping = Vec::new();
     for task in planner.state.tasks_on(&source.name) {
-        if planner.touched.contains(&task.id) {
+        if planner.displaced.contains(&task.id) {
             continue;
         }
         let Some(measured) = planner.snapshot.loads().task(&task.id) else { continue };
@@ -240,43 +256,38 @@ fn helpful_departures<'a>(
     helping
 }
 
-/// Returns the (gain, task, target node) combinations whose migration would save more contention
-/// cost than it costs itself, best first.
-fn gainful_pairs<'a, 'c>(
+/// Returns the migrations of `candidates` to `targets` that would gain something, best first.
+fn gainful_migrations<'a, 'c>(
     planner: &Planner<'a>,
-    source: &NodeLoad,
+    source_load: &NodeLoad,
     candidates: &'c [Candidate<'a>],
     targets: &[&'a Node],
-) -> Vec<(f32, &'c Candidate<'a>, &'a Node)> {
-    let mut pairs = Vec::new();
+) -> Vec<GainfulMigration<'a, 'c>> {
+    let mut migrations = Vec::new();
     for &target in targets {
-        let Some(load) =
-            planner.snapshot.load(&target.name).filter(|load| accepts_load(load, source))
-        else {
+        let Some(&target_load) = planner.snapshot.load(&target.name) else { continue };
+        if !accepts_load(&target_load, source_load) {
             continue;
-        };
+        }
 
-        let gains = candidates.iter().map(|candidate| {
-            let price = planner.volume_price(&candidate.constraints, &target.name, source.cores);
-            (
-                candidate.relief - load.added_cost(&candidate.demand, source) - price,
-                candidate,
-                target,
-            )
-        });
-        pairs.extend(gains.filter(|(gain, ..)| *gain > 0.0));
+        for candidate in candidates {
+            let added_cost = target_load.added_cost(&candidate.demand, source_load);
+            let volume_price =
+                planner.volume_price(&candidate.constraints, &target.name, source_load.cores);
+            let gain = candidate.relief - added_cost - volume_price;
+            if gain > 0.0 {
+                migrations.push(GainfulMigration { gain, candidate, target, target_load });
+            }
+        }
     }
 
     // All targets that stay uncontended yield the same gain. Prefer the emptiest, in case the
     // task's demand is underestimated. Gains are positive, so their bits sort like their values.
-    pairs.sort_by_cached_key(|(gain, _, target)| {
-        (
-            Reverse(gain.to_bits()),
-            planner.snapshot.load(&target.name).map(NodeLoad::utilization_permille),
-        )
+    migrations.sort_by_cached_key(|migration| {
+        (Reverse(migration.gain.to_bits()), migration.target_load.utilization_permille())
     });
 
-    pairs
+    migrations
 }
 
 /// Whether the node `target` may take load from the node `source`. The real demand on a node with
@@ -285,39 +296,44 @@ fn accepts_load(target: &NodeLoad, source: &NodeLoad) -> bool {
     !target.is_saturated || source.is_short_of_memory()
 }
 
-/// Whether a candidate task may migrate to the node `target`. Placement rules and spread outrank
-/// load, unless the source node risks an OOM kill.
-fn admits(
+/// Whether the task may migrate to the target. Placement rules and spread outrank load, unless the
+/// source node risks an OOM kill.
+fn is_admissible(
     planner: &Planner<'_>,
-    one: &Candidate<'_>,
-    (source, load): (&Node, &NodeLoad),
-    target: &Node,
+    source: &Node,
+    source_load: &NodeLoad,
+    migration: &GainfulMigration<'_, '_>,
 ) -> bool {
     let snapshot = &planner.snapshot;
-    let constraints = &one.constraints;
+    let target = migration.target;
+    let Candidate { demand, constraints, .. } = migration.candidate;
 
-    // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the
-    // balancer would cycle.
-    let causes_shortage =
-        snapshot.load(&target.name).is_some_and(|load| load.with(&one.demand).is_short_of_memory());
-    (load.is_short_of_memory()
-        || (!causes_shortage
-            && constraints.fit(snapshot, target).above_load()
-                <= constraints.fit(snapshot, source).above_load()))
-        && constraints.check(snapshot, target, Horizon::Now).is_ok()
+    if !source_load.is_short_of_memory() {
+        // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and
+        // the balancer would cycle.
+        let causes_shortage = migration.target_load.with(demand).is_short_of_memory();
+        if causes_shortage || constraints.worsens_soft_rules(snapshot, source, target) {
+            return false;
+        }
+    }
+
+    constraints.check(snapshot, target, Horizon::Now).is_ok()
         && planner.accepts(constraints, target)
 }
 
 /// Describes, for the user, the contention that a migration relieves: memory if that causes more
 /// than half of the source's contention cost, and otherwise CPU.
-fn reason(
+fn describe_contention(
     source: &Node,
     load: &NodeLoad,
-    task_demand: &Demand,
-    (target, target_load): (&Node, &NodeLoad),
+    migration: &GainfulMigration<'_, '_>,
 ) -> String {
     let source = &source.name;
-    let target = &target.name;
+    let target = &migration.target.name;
+    let target_load = &migration.target_load;
+    let task_demand = &migration.candidate.demand;
+
+    // With unlimited memory, only the CPU's part of the cost remains.
     let cpu_only = NodeLoad { memory_bytes: f32::INFINITY, ..*load };
     if cpu_only.cost() < load.cost() / 2.0 {
         let here = percent(load.memory_share());
@@ -328,13 +344,12 @@ fn reason(
         );
     }
 
-    // Find the most recent sample with the highest CPU demand.
-    let peak = (0..load.demand.cpu.len())
-        .rev()
-        .max_by(|a, b| load.demand.cpu[*a].total_cmp(&load.demand.cpu[*b]));
     // Quote the newest sample, at index 0, if the node is contended right now, and else the peak.
-    let (sample, tense) =
-        if load.current_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
+    let (sample, tense) = if load.current_cpu_cost() > 0.0 {
+        (0, "is at")
+    } else {
+        (peak_sample(&load.demand), "peaks at")
+    };
     let share = |load: &NodeLoad| percent(load.demand.cpu[sample] / load.cores);
 
     format!(
@@ -345,6 +360,12 @@ fn reason(
     )
 }
 
+/// Returns the index of the most recent sample with the highest CPU demand.
+fn peak_sample(demand: &Demand) -> usize {
+    let oldest_first = (0..demand.cpu.len()).rev();
+    oldest_first.max_by(|a, b| demand.cpu[*a].total_cmp(&demand.cpu[*b])).unwrap_or(0)
+}
+
 /// Explains, with the costs involved, why a migratable task isn't migrated to relieve its node.
 pub(super) fn explain_no_relief(
     planner: &mut Planner<'_>,
@@ -353,18 +374,14 @@ pub(super) fn explain_no_relief(
     source: &Node,
 ) -> String {
     let name = &source.name;
+    // This is the projected load, which includes the migrations that are already planned.
     let Some(load) = planner.snapshot.load(name).copied() else {
         return format!("{name} has reported no recent metrics");
     };
 
-    // First come the reasons that hold whatever the target.
-    let Tradeoff { relief, price, .. } = weigh(planner, task, constraints, &load, None);
     if load.cost() <= planner.min_price(load.cores) {
-        let when = if planner.snapshot.loads().nodes.get(name) == Some(&load) {
-            ""
-        } else {
-            " after the planned migrations"
-        };
+        let measured_load = planner.snapshot.loads().nodes.get(name);
+        let when = if measured_load == Some(&load) { "" } else { " after the planned migrations" };
         return format!("{name} has too little contention to justify a migration{when}");
     }
 
@@ -372,6 +389,8 @@ pub(super) fn explain_no_relief(
         return "CPU contention causes no migrations at the moment".into();
     }
 
+    // The target isn't known yet, so this covers only the task's own node.
+    let Tradeoff { relief, price, .. } = weigh(planner, task, constraints, &load, None);
     if relief <= price {
         return format!(
             "migrating would lower contention on {name} by only {}, and the migration costs {}",
@@ -380,17 +399,28 @@ pub(super) fn explain_no_relief(
         );
     }
 
-    // The task is worth migrating, so the reason lies with the best target.
-    let (best, best_load) = match best_target(planner, constraints, &load) {
+    explain_best_target(planner, task, constraints, source, &load)
+}
+
+/// Explains why a task that is worth migrating off `source` doesn't go to the best target node.
+fn explain_best_target(
+    planner: &mut Planner<'_>,
+    task: &Task,
+    constraints: &Constraints,
+    source: &Node,
+    source_load: &NodeLoad,
+) -> String {
+    let (best, best_load) = match best_target(planner, constraints, source_load) {
         Ok(found) => found,
         Err(why) => return why,
     };
 
-    let fit = |node| constraints.fit(&planner.snapshot, node).above_load();
+    let name = &source.name;
     let target = &best.name;
-    let Tradeoff { target_cost, price, .. } =
-        weigh(planner, task, constraints, &load, Some(target));
-    if !accepts_load(&best_load, &load) {
+    let Tradeoff { relief, target_cost, price, .. } =
+        weigh(planner, task, constraints, source_load, Some(target));
+
+    if !accepts_load(&best_load, source_load) {
         format!("the best target node, {target}, is also saturated")
     } else if relief - target_cost <= price {
         format!(
@@ -400,7 +430,7 @@ pub(super) fn explain_no_relief(
             cores(target_cost),
             cores(price)
         )
-    } else if fit(best) > fit(source) {
+    } else if constraints.worsens_soft_rules(&planner.snapshot, source, best) {
         format!(
             "{target} has capacity, but migrating there would worsen the workload's spread or \
              node affinity"

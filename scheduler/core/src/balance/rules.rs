@@ -10,7 +10,7 @@ use dray_model::{MigrationReason, Node, Task, TaskPhase, Template, Workload, Wor
 
 use super::planner::{Planner, is_misplaced};
 use crate::load::{COST_KNEE, NodeLoad};
-use crate::place::{Constraints, Ranking, SoftRuleScore, TaskRequirements};
+use crate::place::{Constraints, Ranking, SoftRulePenalty, TaskRequirements};
 use crate::refusal::PlacementBlocker;
 use crate::state::State;
 
@@ -23,12 +23,12 @@ const RECENT_MIGRATIONS_MAX: f32 = 2.5;
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
     let state = planner.state;
     let has_taints = state.nodes().values().any(|node| !node.taints.is_empty());
-    let workloads = migratable(state)
+    let workloads = non_daemon_workloads(state)
         .filter(|workload| has_taints || may_have_hard_rules(&workload.spec.template))
         .collect();
     // The pass may run out of search budget, so long lists of workloads and of tasks start at a
     // different item in each round.
-    let mut workloads = planner.rotated(workloads, 8);
+    let mut workloads = planner.rotated_if_longer_than(workloads, 8);
 
     // When two tasks must be separated, the one with the lower priority migrates.
     workloads.sort_by_key(|workload| workload.spec.priority);
@@ -38,16 +38,16 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
         let depends_on_other_tasks =
             template.affinity.names_workloads() || !template.topology_spread.is_empty();
         // The full check is costly. If only the node matters, a cheap one rules out most tasks.
-        let suspects = running(state, workload)
+        let suspects = running_tasks(state, workload)
             .filter(|(task, _)| depends_on_other_tasks || is_misplaced(state, task))
             .collect();
 
-        for (task, node) in planner.rotated(suspects, 64) {
+        for (task, node) in planner.rotated_if_longer_than(suspects, 64) {
             if planner.is_done() {
                 return;
             }
             if let Err(violation) = check_current_node(planner, task, node) {
-                restore(planner, task, node, &violation);
+                fix_violation(planner, task, node, &violation);
             }
         }
     }
@@ -59,7 +59,7 @@ fn may_have_hard_rules(template: &Template) -> bool {
         || template.topology_spread.iter().any(|rule| rule.strict)
 }
 
-fn migratable(state: &State) -> impl Iterator<Item = &Workload> {
+fn non_daemon_workloads(state: &State) -> impl Iterator<Item = &Workload> {
     state
         .workloads()
         .values()
@@ -67,7 +67,7 @@ fn migratable(state: &State) -> impl Iterator<Item = &Workload> {
         .filter(|workload| workload.spec.kind != WorkloadKind::Daemon)
 }
 
-fn running<'a>(
+fn running_tasks<'a>(
     state: &'a State,
     workload: &Workload,
 ) -> impl Iterator<Item = (&'a Task, &'a Node)> + use<'a> {
@@ -89,13 +89,17 @@ pub(super) fn check_current_node(
         ..TaskRequirements::of_template(template)
     };
     let constraints = Constraints::new(&planner.snapshot, &task.id.workload, needs);
-    planner.spend(if constraints.has_domains() { planner.state.nodes().len() } else { 2 });
+    planner.spend_search_budget(if constraints.has_topology_spread() {
+        planner.state.nodes().len()
+    } else {
+        2
+    });
     constraints.check_current_node(&planner.snapshot, node)
 }
 
 /// Migrates a task off a node that violates its rules. If anti-affinity is violated and the task
 /// can't migrate, migrates the conflicting tasks instead.
-fn restore<'a>(
+fn fix_violation<'a>(
     planner: &mut Planner<'a>,
     task: &'a Task,
     node: &'a Node,
@@ -107,7 +111,10 @@ fn restore<'a>(
 
     let detail =
         format!("placement rule: {} no longer meets the task's rules: {violation}", node.name);
-    let Err(why) = evict(planner, task, &MigrationReason::Placement { detail }) else { return };
+    let why = match migrate_away(planner, task, &MigrationReason::Placement { detail }) {
+        Ok(()) => return,
+        Err(why) => why,
+    };
 
     planner.record_blocked(task, |_| {
         format!("{} violates the task's placement rules ({violation}), but {why}", node.name)
@@ -126,7 +133,7 @@ fn restore<'a>(
 
         // Ignore conflicting tasks that can't migrate either; the violation was reported above.
         for other in conflicting {
-            let _ = evict(planner, other, &reason);
+            let _ = migrate_away(planner, other, &reason);
         }
     }
 }
@@ -135,7 +142,7 @@ fn restore<'a>(
 ///
 /// # Errors
 /// A user-facing reason why the task can't migrate.
-pub(super) fn evict<'a>(
+pub(super) fn migrate_away<'a>(
     planner: &mut Planner<'a>,
     task: &'a Task,
     reason: &MigrationReason,
@@ -163,10 +170,10 @@ pub(super) fn improve_soft_rules(planner: &mut Planner<'_>) {
         }
     }
 
-    let improvable = migratable(state)
+    let improvable = non_daemon_workloads(state)
         .filter(|one| has_soft_rules(&one.spec.template) || crowded.contains(&one.name))
         .collect();
-    for workload in planner.rotated(improvable, 2) {
+    for workload in planner.rotated_if_longer_than(improvable, 2) {
         while !planner.is_done() && improve(planner, workload) {}
     }
 }
@@ -180,19 +187,18 @@ fn has_soft_rules(template: &Template) -> bool {
 fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
 
-    let mut tasks: Vec<_> = running(planner.state, workload)
+    let mut tasks: Vec<_> = running_tasks(planner.state, workload)
         .filter(|(task, _)| is_settled(planner, task))
         .filter(|(_, node)| planner.is_below_migration_limit(&node.name))
         .collect();
-    planner.spend(tasks.len() / 2);
+    planner.spend_search_budget(tasks.len() / 2);
 
     let needs = TaskRequirements::of_spec(&workload.spec);
     let rules = Constraints::new(&planner.snapshot, &workload.name, needs);
-    // A higher score is a worse place. Tasks on the same node have the same alternatives, so only
-    // one of them is kept.
+    // Tasks on the same node have the same alternatives, so only one of them is kept.
     tasks.sort_by_cached_key(|(task, node)| {
         let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
-        (Reverse(rules.fit(&planner.snapshot, node)), backoff_ms, &node.name)
+        (Reverse(rules.soft_rule_penalty(&planner.snapshot, node)), backoff_ms, &node.name)
     });
     tasks.dedup_by_key(|(_, node)| &node.name);
 
@@ -209,7 +215,7 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
 fn is_settled(planner: &Planner<'_>, task: &Task) -> bool {
     task.migration_history.recent(planner.now_ms) < RECENT_MIGRATIONS_MAX
         && !task.migration_history.is_placed_by_user(planner.now_ms)
-        && !planner.touched.contains(&task.id)
+        && !planner.displaced.contains(&task.id)
 }
 
 /// Returns whether a migration of the task to a better node was planned.
@@ -220,8 +226,8 @@ fn improve_task<'a>(
     source: &Node,
 ) -> bool {
     let Ok(constraints) = planner.check_migratable(task) else { return false };
-    let here = constraints.fit(&planner.snapshot, source);
-    let is_best = here == SoftRuleScore { unmet_preferences: 0, in_domains: 0, siblings: 0 };
+    let here = constraints.soft_rule_penalty(&planner.snapshot, source);
+    let is_best = here == SoftRulePenalty { unmet_preferences: 0, in_domains: 0, siblings: 0 };
     if is_best || planner.is_done() {
         return false;
     }
@@ -229,7 +235,7 @@ fn improve_task<'a>(
     let ranking = planner.rank(constraints);
     let Some((target, there)) = better_node(planner, &ranking, here) else { return false };
 
-    let detail = reason(workload, (source, here), (target, there));
+    let detail = describe_improvement(workload, (source, here), (target, there));
     planner.migrate(task, &target.name, MigrationReason::Placement { detail })
 }
 
@@ -237,12 +243,12 @@ fn improve_task<'a>(
 /// its current one. User-defined rules outrank load, but the default spread across nodes never
 /// selects a contended node.
 ///
-/// `here` is the score of the current node. Lower scores are better.
+/// `here` is the penalty of the current node.
 fn better_node<'a>(
     planner: &Planner<'a>,
     ranking: &Ranking<'a>,
-    here: SoftRuleScore,
-) -> Option<(&'a Node, SoftRuleScore)> {
+    here: SoftRulePenalty,
+) -> Option<(&'a Node, SoftRulePenalty)> {
     let constraints = &ranking.constraints;
 
     for node in ranking.nodes() {
@@ -250,10 +256,10 @@ fn better_node<'a>(
             continue;
         }
 
-        let there = constraints.fit(&planner.snapshot, node);
+        let there = constraints.soft_rule_penalty(&planner.snapshot, node);
         // The ranking has these rules before load, so the search ends at the first node that is
         // worse by them.
-        if there.above_load() > here.above_load() {
+        if there.outranking_load() > here.outranking_load() {
             break;
         }
         if there >= here {
@@ -266,7 +272,8 @@ fn better_node<'a>(
         let has_memory = load_with_task.is_none_or(|load| load.memory_share() <= COST_KNEE);
 
         // Compare by the user's rules alone, leaving out the default spread (`siblings`).
-        let meets_rules_better = SoftRuleScore { siblings: here.siblings, ..there } < here;
+        let meets_rules_better =
+            (there.unmet_preferences, there.in_domains) < (here.unmet_preferences, here.in_domains);
         let is_calm = load_with_task.is_none_or(|load| is_uncontended(planner, &load));
         if has_memory && (meets_rules_better || (is_calm && may_spread_to(planner, node, there))) {
             return Some((node, there));
@@ -284,16 +291,17 @@ fn is_uncontended(planner: &Planner<'_>, load: &NodeLoad) -> bool {
 
 /// While the balancer consolidates, the default spread only selects nodes that are in use anyway
 /// and run no other task of the workload.
-fn may_spread_to(planner: &Planner<'_>, node: &Node, fit: SoftRuleScore) -> bool {
+fn may_spread_to(planner: &Planner<'_>, node: &Node, penalty: SoftRulePenalty) -> bool {
     planner.state.balancer().mode != BalancerMode::Consolidate
-        || (fit.siblings == 0 && planner.snapshot.is_in_use(&node.name))
+        || (penalty.siblings == 0 && planner.snapshot.is_in_use(&node.name))
 }
 
 /// Describes, for the user, the most important soft rule that `target` meets better than `source`.
-fn reason(
+/// Each node comes with its penalty.
+fn describe_improvement(
     workload: &Workload,
-    (source, here): (&Node, SoftRuleScore),
-    (target, there): (&Node, SoftRuleScore),
+    (source, here): (&Node, SoftRulePenalty),
+    (target, there): (&Node, SoftRulePenalty),
 ) -> String {
     let name = &workload.name;
     let source = &source.name;
@@ -308,6 +316,7 @@ fn reason(
             keys.join(" and ")
         )
     } else {
+        // `siblings` doesn't count the task itself.
         format!(
             "spread: {source} has {} tasks of {name}, {target} has {}",
             here.siblings + 1,

@@ -51,33 +51,30 @@ fn drained(state: &State, node: &Node) -> Condition {
         return Condition::failed(DRAINED, "Lost", "the node was lost while it was being drained");
     }
 
-    let is_active = |m: &&Migration| !m.is_finished() && (m.source == *name || m.target == *name);
     let DrainPlan { leaving, blocked, .. } = plan_drain(ClusterSnapshot::new(state), name);
     let progress = format!("{} left to migrate from {name}", leaving.len());
-    match state.migrations().values().find(is_active) {
-        Some(Migration { id, task, target, .. }) => Condition::unmet(
-            DRAINED,
-            "Draining",
-            format!("{progress}; migrating {task} to {target} ({id})"),
-        ),
-        None if !leaving.is_empty() => {
-            let stopping =
-                state.tasks_on(name).find(|task| task.observed.phase == TaskPhase::Stopping);
-            let message = match stopping {
-                Some(task) => {
-                    format!(
-                        "{progress}; {} is stopping, within its `terminationGracePeriod`",
-                        task.id
-                    )
-                }
-                None => progress,
-            };
-            Condition::unmet(DRAINED, "Draining", message)
-        }
-        None if !blocked.is_empty() => {
-            Condition::failed(DRAINED, "Blocked", describe_blocked(node, &blocked))
-        }
-        None => Condition::met(DRAINED, "Empty", "no tasks are left to migrate"),
+
+    let is_active = |m: &&Migration| !m.is_finished() && (m.source == *name || m.target == *name);
+    if let Some(Migration { id, task, target, .. }) = state.migrations().values().find(is_active) {
+        let message = format!("{progress}; migrating {task} to {target} ({id})");
+        return Condition::unmet(DRAINED, "Draining", message);
+    }
+
+    if !leaving.is_empty() {
+        let stopping = state.tasks_on(name).find(|task| task.observed.phase == TaskPhase::Stopping);
+        let message = match stopping {
+            Some(task) => {
+                format!("{progress}; {} is stopping, within its `terminationGracePeriod`", task.id)
+            }
+            None => progress,
+        };
+        return Condition::unmet(DRAINED, "Draining", message);
+    }
+
+    if blocked.is_empty() {
+        Condition::met(DRAINED, "Empty", "no tasks are left to migrate")
+    } else {
+        Condition::failed(DRAINED, "Blocked", describe_blocked(node, &blocked))
     }
 }
 

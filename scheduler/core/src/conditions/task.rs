@@ -95,6 +95,10 @@ fn ready(state: &State, task: &Task) -> Condition {
         );
     }
 
+    if let Some(failed) = suspension(task).or_else(|| final_exit(task)) {
+        return failed;
+    }
+
     let reason = if task.restore.is_some() {
         "Restoring"
     } else if task.desired == DesiredState::Stop && task.observed.phase != TaskPhase::Stopped {
@@ -102,9 +106,7 @@ fn ready(state: &State, task: &Task) -> Condition {
     } else {
         status(task)
     };
-
-    let failure = suspension(task).or_else(|| final_exit(task));
-    failure.unwrap_or_else(|| Condition::unmet(READY, reason, &task.observed.message))
+    Condition::unmet(READY, reason, &task.observed.message)
 }
 
 fn exited(task: &Task) -> Condition {

@@ -56,15 +56,17 @@ impl<'a> WorkloadView<'a> {
         if self.workload.rollout.is_some() {
             return Condition::unmet(READY, "RollingOut", self.rollout_progress());
         }
+        // Excused are the tasks that have completed and, once one task of a daemon is ready, those
+        // of its tasks that lack a node.
         if self.ready_count() + self.excused_count() < self.wanted() {
             return Condition::unmet(READY, "TasksNotReady", self.progress());
         }
 
-        if self
+        let has_surplus_tasks = self
             .state
             .tasks_of(&self.workload.name)
-            .any(|task| !self.workload.wants(task.id.slot) && !self.is_on_lost_node(task))
-        {
+            .any(|task| !self.workload.wants(task.id.slot) && !self.is_on_lost_node(task));
+        if has_surplus_tasks {
             let message = format!("{}; waiting for surplus tasks to stop", self.progress());
             return Condition::unmet(READY, "ScalingDown", message);
         }
@@ -126,13 +128,13 @@ impl<'a> WorkloadView<'a> {
         Condition::unmet(
             READY,
             "Running",
-            format!("{succeeded} of {wanted} succeeded{}", self.blocker()),
+            format!("{succeeded} of {wanted} succeeded{}", self.unready_suffix()),
         )
     }
 
     /// Formats how many tasks are ready, and why one of the others isn't.
     fn progress(&self) -> String {
-        format!("{} of {} ready{}", self.ready_count(), self.wanted(), self.blocker())
+        format!("{} of {} ready{}", self.ready_count(), self.wanted(), self.unready_suffix())
     }
 
     /// Formats how many tasks a rollout has replaced with ready ones, and what the rollout is
@@ -148,7 +150,7 @@ impl<'a> WorkloadView<'a> {
 
         format!(
             "{updated} of {wanted} updated{settling}{}",
-            self.replacement_blocker().unwrap_or_else(|| self.blocker())
+            self.replacement_blocker().unwrap_or_else(|| self.unready_suffix())
         )
     }
 
@@ -162,7 +164,7 @@ impl<'a> WorkloadView<'a> {
 
     /// Returns a message suffix that says why one of the tasks isn't ready, or an empty string. At
     /// most one pending task is explained, because an explanation may examine every node.
-    fn blocker(&self) -> String {
+    fn unready_suffix(&self) -> String {
         let is_finished = |task: &Task| self.state.has_exited(task) && has_succeeded(task);
         let unready = self.unready_tasks.iter().copied().filter(|task| !is_finished(task));
         let (pending, placed): (Vec<&Task>, Vec<&Task>) =

@@ -85,38 +85,38 @@ pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message)
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
 
+    // Only the voter that is further ahead can detect a fork. If this one is, its log must contain
+    // the sender's position.
     let contains = |position: &LogPosition| own.identity.check_contains(Some(position)).is_ok();
     let applied_index = own.identity.position().map_or(0, |position| position.index);
-    // Only the voter that is further ahead can detect a fork. Either this one is, and its log lacks
-    // the sender's position, or the sender has disputed a position that this log contains.
-    let sender_has_forked = header.sender.index <= applied_index && !contains(&header.sender);
-    let fork_position =
-        if sender_has_forked { Some(header.sender) } else { header.disputed.filter(contains) };
-    match fork_position {
-        Some(position) if is_from_leader => {
-            Verdict::Stop(FatalError::Forked { leader, index: position.index })
-        }
-        Some(_) if sender_has_forked => Verdict::Dispute,
-        Some(_) => Verdict::Ignore,
-        // A heartbeat's commit index is never beyond what its receiver has acknowledged.
-        None if is_from_leader
-            && kind == MessageType::MsgHeartbeat
-            && message.commit > own.last_index =>
-        {
-            Verdict::Stop(FatalError::LostEntries {
-                leader,
-                acknowledged: message.commit,
-                last: own.last_index,
-            })
-        }
-        // The follower has committed more than this leader ever had. The leader's first command
-        // will reveal the fork to the follower.
-        None if kind == MessageType::MsgAppendResponse
-            && message.term == own.term
-            && message.index > own.last_index =>
-        {
-            Verdict::Ignore
-        }
-        None => Verdict::Step,
+    if header.sender.index <= applied_index && !contains(&header.sender) {
+        let forked = FatalError::Forked { leader, index: header.sender.index };
+        return if is_from_leader { Verdict::Stop(forked) } else { Verdict::Dispute };
     }
+
+    // If the sender is further ahead, it disputes a position that this log contains.
+    if let Some(disputed) = header.disputed.filter(contains) {
+        let forked = FatalError::Forked { leader, index: disputed.index };
+        return if is_from_leader { Verdict::Stop(forked) } else { Verdict::Ignore };
+    }
+
+    // A heartbeat's commit index is never beyond what its receiver has acknowledged.
+    if is_from_leader && kind == MessageType::MsgHeartbeat && message.commit > own.last_index {
+        return Verdict::Stop(FatalError::LostEntries {
+            leader,
+            acknowledged: message.commit,
+            last: own.last_index,
+        });
+    }
+
+    // A follower has committed more than this leader ever had. The leader's first command will
+    // reveal the fork to the follower.
+    if kind == MessageType::MsgAppendResponse
+        && message.term == own.term
+        && message.index > own.last_index
+    {
+        return Verdict::Ignore;
+    }
+
+    Verdict::Step
 }

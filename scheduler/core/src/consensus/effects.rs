@@ -35,6 +35,20 @@ pub struct Effects {
     pub restored: bool,
 }
 
+impl Effects {
+    /// Whether the caller has nothing to do.
+    pub(super) fn is_empty(&self) -> bool {
+        self.persist.is_empty()
+            && self.early.is_empty()
+            && self.messages.is_empty()
+            && self.responses.is_empty()
+            && self.reads.is_empty()
+            && self.applied.is_empty()
+            && self.draft.is_none()
+            && !self.restored
+    }
+}
+
 /// The Raft data that must be on disk before the messages and responses that depend on it are sent.
 /// Write it in one transaction, in field order.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -41,18 +41,19 @@ impl RaftReplica {
 
         // The remaining voters must have a quorum. The requester's list of `unavailable` ones isn't
         // enough to tell, because it may reach voters that the leader doesn't.
-        let following: Vec<u64> = remaining
+        let reachable_voters: Vec<u64> = remaining
             .voters()
             .filter(|id| !unavailable.contains(id) && self.replicated_index(*id).is_some())
             .collect();
-        if 2 * following.len() <= remaining.voters().count() {
+        if 2 * reachable_voters.len() <= remaining.voters().count() {
             return Err(SubmitError::NotReady);
         }
 
         if *id == self.id()
             && let Some(successor) =
-                following.into_iter().max_by_key(|id| self.replicated_index(*id))
+                reachable_voters.into_iter().max_by_key(|id| self.replicated_index(*id))
         {
+            // The requester must try again with the new leader.
             self.transfer_leader(successor);
             return Err(SubmitError::NotReady);
         }

@@ -67,6 +67,7 @@ impl Metrics {
         let total = usage.total();
 
         for (task, used) in usage.tasks {
+            // A task that is new to this leader starts with the history that its agent remembers.
             let (last_reporter, history) = self.tasks.entry(task.clone()).or_insert_with(|| {
                 let history = initial_history(remembered.tasks.remove(&task), capacity, now_ms);
                 (name.clone(), Box::new(history))
@@ -153,6 +154,7 @@ impl Metrics {
         let mut tasks = Vec::with_capacity(self.tasks.len());
 
         for task in state.tasks().values().filter(|task| is_running(task)) {
+            // Skip the histories of tasks that don't run.
             while histories.next_if(|(id, _)| **id < task.id).is_some() {}
             let Some((_, history)) = histories.next_if(|(id, _)| **id == task.id) else { continue };
             let Some(name) = future_node(state, task) else { continue };

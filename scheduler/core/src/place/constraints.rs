@@ -8,7 +8,7 @@ use dray_model::placement::TopologySpread;
 use dray_model::{MemoryBytes, Node, Task};
 
 use super::snapshot::Horizon;
-use super::{ClusterSnapshot, TaskRequirements, check_node_matches, feasible_with};
+use super::{ClusterSnapshot, TaskRequirements, check_feasible_with, check_node_matches};
 use crate::load::Demand;
 use crate::refusal::PlacementBlocker;
 use crate::state::{Reservation, ResourceClaim};
@@ -31,10 +31,9 @@ pub(crate) struct Constraints {
     domains: Vec<(TopologySpread, BTreeMap<String, u64>)>,
 }
 
-/// How well a node meets a task's soft placement rules (preferred nodes and spread). Lower is
-/// better.
+/// By how much a node misses a task's soft placement rules (preferred nodes and spread).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SoftRuleScore {
+pub(crate) struct SoftRulePenalty {
     pub(crate) unmet_preferences: usize,
     /// Number of the workload's other tasks in the node's topology domains (zone, rack and so on).
     pub(crate) in_domains: u64,
@@ -42,10 +41,10 @@ pub(crate) struct SoftRuleScore {
     pub(crate) siblings: u64,
 }
 
-impl SoftRuleScore {
-    /// Returns the part of a node's placement score that outranks load: the user's soft rules, and
-    /// whether the node already runs a task of the same workload.
-    pub(crate) fn above_load(self) -> (usize, u64, bool) {
+impl SoftRulePenalty {
+    /// Returns the part of the penalty that matters more than a node's load: the user's soft rules,
+    /// and whether the node already runs a task of the same workload.
+    pub(crate) fn outranking_load(self) -> (usize, u64, bool) {
         (self.unmet_preferences, self.in_domains, self.siblings > 0)
     }
 }
@@ -60,7 +59,8 @@ impl Constraints {
     ) -> Constraints {
         let state = snapshot.state();
 
-        // The rules of other workloads bind this one too.
+        // The rules of other workloads bind this one too: it avoids those that avoid it, and its
+        // followers are those that must run with it.
         let mut avoided = needs.affinity.away_from.clone();
         let mut followers = Vec::new();
         for other in state.workloads_with_affinity() {
@@ -93,6 +93,7 @@ impl Constraints {
             domains: Vec::new(),
         };
 
+        // Counting the tasks per topology domain needs the other constraints, so it comes last.
         for rule in &constraints.needs.topology_spread {
             let counts = constraints.count_domains(snapshot, rule);
             constraints.domains.push((rule.clone(), counts));
@@ -112,7 +113,12 @@ impl Constraints {
         for node in snapshot.state().ready_nodes() {
             let Some(value) = node.info.labels.get(&rule.key) else { continue };
             let (count, is_open) = domains.entry(value).or_default();
-            *count += self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures);
+            *count += self.count_other_tasks(
+                snapshot,
+                &node.name,
+                &self.workload,
+                Horizon::AfterDepartures,
+            );
             *is_open = *is_open
                 || (node.is_schedulable() && check_node_matches(&self.needs, node).is_ok());
         }
@@ -123,7 +129,7 @@ impl Constraints {
 
     /// Whether the task has topology spread rules, so that placing one task changes the scores of
     /// other nodes for the next.
-    pub(crate) fn has_domains(&self) -> bool {
+    pub(crate) fn has_topology_spread(&self) -> bool {
         !self.domains.is_empty()
     }
 
@@ -143,7 +149,7 @@ impl Constraints {
     /// migration without it.
     pub(crate) fn counts_held_task(&self, snapshot: &ClusterSnapshot<'_>) -> bool {
         self.partners.iter().any(|partner| snapshot.held.contains(partner))
-            || (self.has_domains() && snapshot.held.contains(&self.workload))
+            || (self.has_topology_spread() && snapshot.held.contains(&self.workload))
     }
 
     /// Reserves capacity for the task on a node where it will fit once the tasks that are leaving
@@ -170,7 +176,7 @@ impl Constraints {
         let node = snapshot
             .state()
             .node(task.nominated_node.as_ref().filter(|name| !snapshot.is_silent(name))?)?;
-        snapshot.remove_stopping();
+        snapshot.mark_stopping_as_leaving();
         self.check(snapshot, node, Horizon::AfterDepartures).ok()?;
 
         let when = self
@@ -198,40 +204,62 @@ impl Constraints {
             self.check_probes(snapshot, node)?;
         }
 
-        feasible_with(&self.needs, node, snapshot.free(node, when))?;
-        if let Some((_, other)) =
-            self.needs.device_clashes.iter().find(|(name, _)| *name == node.name)
-        {
-            return Err(PlacementBlocker::DeviceNumbers { task: other.clone() });
-        }
-
-        for (resource, &needs) in &self.needs.counted {
-            let free = snapshot.free_count(node, resource, when);
-            if needs > free {
-                return Err(PlacementBlocker::Counted { resource: resource.clone(), needs, free });
-            }
-        }
+        check_feasible_with(&self.needs, node, snapshot.free(node, when))?;
+        self.check_device_numbers(node)?;
+        self.check_counted_resources(snapshot, node, when)?;
 
         // A pinned task starts on its node regardless of neighbors, and migrates from there.
         if self.needs.pinned.is_none() {
             self.check_neighbors(snapshot, node, when)?;
         }
 
-        // A migrating task must also fit into the memory that is really free. Other tasks don't run
-        // yet, so their memory hasn't been measured.
-        if self.needs.source_node.is_some()
-            && let Some(load) = snapshot.load(&node.name)
-        {
-            let needs = self.demand.memory_bytes;
-            let free = load.memory_headroom_bytes();
-            if free < needs {
-                return Err(PlacementBlocker::MemoryInUse {
-                    needs: mebibytes(needs),
-                    free: mebibytes(free),
-                });
-            }
+        // Only a migrating task runs already, so that its memory has been measured.
+        let is_migrating = self.needs.source_node.is_some();
+        if is_migrating {
+            self.check_memory_in_use(snapshot, node)?;
         }
 
+        Ok(())
+    }
+
+    fn check_device_numbers(&self, node: &Node) -> Result<(), PlacementBlocker> {
+        match self.needs.device_clashes.iter().find(|(name, _)| *name == node.name) {
+            Some((_, other)) => Err(PlacementBlocker::DeviceNumbers { task: other.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    fn check_counted_resources(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+        when: Horizon,
+    ) -> Result<(), PlacementBlocker> {
+        for (resource, &needs) in &self.needs.counted {
+            let free = snapshot.free_count(node, resource, when);
+            if needs > free {
+                return Err(PlacementBlocker::Counted { resource: resource.clone(), needs, free });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the task fits into the memory that is really free, whatever is reserved. A node
+    /// without recent metrics passes.
+    fn check_memory_in_use(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+    ) -> Result<(), PlacementBlocker> {
+        let Some(load) = snapshot.load(&node.name) else { return Ok(()) };
+        let needs = self.demand.memory_bytes;
+        let free = load.memory_headroom_bytes();
+        if free < needs {
+            return Err(PlacementBlocker::MemoryInUse {
+                needs: mebibytes(needs),
+                free: mebibytes(free),
+            });
+        }
         Ok(())
     }
 
@@ -273,7 +301,7 @@ impl Constraints {
         match self
             .avoided
             .iter()
-            .find(|avoided| self.others(snapshot, &node.name, avoided, when) > 0)
+            .find(|avoided| self.count_other_tasks(snapshot, &node.name, avoided, when) > 0)
         {
             Some(workload) => Err(PlacementBlocker::AntiAffinity { workload: workload.clone() }),
             None => Ok(()),
@@ -300,7 +328,9 @@ impl Constraints {
     /// Whether the node runs a task that must be co-located with this task's workload, but no task
     /// of that workload.
     pub(crate) fn is_awaited(&self, snapshot: &ClusterSnapshot<'_>, node: &NodeName) -> bool {
-        let has = |workload| self.others(snapshot, node, workload, Horizon::AfterDepartures) > 0;
+        let has = |workload| {
+            self.count_other_tasks(snapshot, node, workload, Horizon::AfterDepartures) > 0
+        };
         self.followers.iter().any(has) && !has(&self.workload)
     }
 
@@ -317,7 +347,8 @@ impl Constraints {
         }
 
         for partner in &self.partners {
-            if self.others(snapshot, &node.name, partner, Horizon::AfterDepartures) == 0 {
+            if self.count_other_tasks(snapshot, &node.name, partner, Horizon::AfterDepartures) == 0
+            {
                 return Err(PlacementBlocker::Affinity { workload: partner.clone() });
             }
         }
@@ -327,8 +358,10 @@ impl Constraints {
                 return Err(PlacementBlocker::Label { label: rule.key.clone() });
             };
             // A strict rule allows only the domains with the fewest tasks. A domain without an
-            // eligible node has no count, and passes, because `None` is less than any count.
-            if tasks_by_domain.get(domain) > tasks_by_domain.values().min() {
+            // eligible node has no count, and passes.
+            if let Some(count) = tasks_by_domain.get(domain)
+                && tasks_by_domain.values().any(|other| other < count)
+            {
                 return Err(PlacementBlocker::Skew { key: rule.key.clone() });
             }
         }
@@ -336,9 +369,24 @@ impl Constraints {
         Ok(())
     }
 
-    /// Scores a node by the task's soft placement rules (preferred nodes and spread). A node that
-    /// lacks a topology spread rule's label ranks below all nodes that have it.
-    pub(crate) fn fit(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> SoftRuleScore {
+    /// Whether `target` is worse than `source` by those soft placement rules that outrank load.
+    pub(crate) fn worsens_soft_rules(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        source: &Node,
+        target: &Node,
+    ) -> bool {
+        self.soft_rule_penalty(snapshot, target).outranking_load()
+            > self.soft_rule_penalty(snapshot, source).outranking_load()
+    }
+
+    /// Returns by how much a node misses the task's soft placement rules (preferred nodes and
+    /// spread). A node that lacks a topology spread rule's label is worse than all that have it.
+    pub(crate) fn soft_rule_penalty(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+    ) -> SoftRulePenalty {
         let labels = &node.info.labels;
         let mut in_domains = 0;
         for (rule, counts) in &self.domains {
@@ -349,7 +397,7 @@ impl Constraints {
             };
         }
 
-        SoftRuleScore {
+        SoftRulePenalty {
             unmet_preferences: self
                 .needs
                 .affinity
@@ -357,12 +405,17 @@ impl Constraints {
                 .filter(|rule| !rule.selects(labels))
                 .count(),
             in_domains,
-            siblings: self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures),
+            siblings: self.count_other_tasks(
+                snapshot,
+                &node.name,
+                &self.workload,
+                Horizon::AfterDepartures,
+            ),
         }
     }
 
     /// Counts a workload's tasks on a node, excluding the task being placed.
-    fn others(
+    fn count_other_tasks(
         &self,
         snapshot: &ClusterSnapshot<'_>,
         node: &NodeName,

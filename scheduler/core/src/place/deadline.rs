@@ -83,48 +83,64 @@ pub(super) fn schedule<'a>(
 ) -> Vec<TimeSlot<'a>> {
     let state = snapshot.state();
     let mut slots = unlimited(snapshot, tasks);
-    // Migrations that have started come first.
+    // Migrations that have started come first, then the highest priority, then the smallest task.
     slots.sort_by_key(|slot| {
         (slot.task.migration.is_none(), Reverse(state.priority_of(slot.task)), slot.transfer)
     });
 
     // A tenth is kept for the last task's freeze and for errors of the estimates.
-    let mut unallotted = time_left - time_left / 10;
-    for slot in &mut slots {
+    let usable_time = time_left - time_left / 10;
+    let spare_time = allot_time(state, &mut slots, usable_time, now_ms);
+    set_timeouts(state, &mut slots, spare_time);
+
+    slots.sort_by_key(|slot| slot.is_late);
+    slots
+}
+
+/// Gives each task in turn the time for pre-copy or, failing that, for post-copy, and marks the
+/// others as late. Returns the time that remains.
+fn allot_time(
+    state: &State,
+    slots: &mut [TimeSlot<'_>],
+    usable_time: Duration,
+    now_ms: u64,
+) -> Duration {
+    let mut remaining = usable_time;
+    for slot in slots {
         // Pre-copy may send everything twice, and post-copy little more than once.
         let spent = migrating_for(state, slot.task, now_ms);
         let precopy_time = (2 * slot.transfer + OVERHEAD).saturating_sub(spent);
         let postcopy_time = (slot.transfer + OVERHEAD).saturating_sub(spent);
 
-        if precopy_time <= unallotted {
-            unallotted -= precopy_time;
-        } else if postcopy_time <= unallotted && allows_postcopy(&policy(state, slot.task)) {
-            unallotted -= postcopy_time;
+        if precopy_time <= remaining {
+            remaining -= precopy_time;
+        } else if postcopy_time <= remaining && allows_postcopy(&policy(state, slot.task)) {
+            remaining -= postcopy_time;
             slot.overrides.mode = Some(MigrationMode::PostCopy);
         } else {
             slot.is_late = true;
         }
     }
+    remaining
+}
 
-    // Each task gets the time for its transfer, and an equal share of what remains. A late task
-    // gets the shortest timeout that `within` allows.
+/// Lets each task's pre-copy run for the time of its transfer plus an equal share of `spare_time`.
+/// A late task gets the shortest timeout.
+fn set_timeouts(state: &State, slots: &mut [TimeSlot<'_>], spare_time: Duration) {
     let slot_count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
-    for slot in &mut slots {
+    for slot in slots {
         let timeout = if slot.is_late {
-            Duration::ZERO
+            TIMEOUT_MIN
         } else {
-            slot.transfer + OVERHEAD + unallotted / slot_count
+            slot.transfer + OVERHEAD + spare_time / slot_count
         };
-        let limits = within(&policy(state, slot.task), timeout);
+        let limits = timeout_overrides(&policy(state, slot.task), timeout);
         slot.overrides = MigrationOverrides { mode: slot.overrides.mode, ..limits };
 
         // A blocker from the preflight check may be just a long freeze, which these overrides
         // allow. So a task that has the time tries to migrate anyway.
         slot.trusts_preflight = slot.is_late;
     }
-
-    slots.sort_by_key(|slot| slot.is_late);
-    slots
 }
 
 /// Returns the age of a task's migration, or zero if it has none.
@@ -137,7 +153,7 @@ fn migrating_for(state: &State, task: &Task, now_ms: u64) -> Duration {
 
 /// Returns the overrides with which pre-copy ends after `timeout`. A long freeze is better than the
 /// machine's end.
-fn within(policy: &MigrationPolicy, timeout: Duration) -> MigrationOverrides {
+fn timeout_overrides(policy: &MigrationPolicy, timeout: Duration) -> MigrationOverrides {
     let timeout = Duration::from_secs(timeout.max(TIMEOUT_MIN).as_secs())
         .min(policy.timeout.unwrap_or(TIMEOUT_MAX));
     MigrationOverrides {

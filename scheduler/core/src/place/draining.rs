@@ -85,31 +85,34 @@ impl Departure {
 pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPlan {
     let state = snapshot.state();
     let mut plan = DrainPlan::default();
-    // Everything that must leave, by task, each with the reason why it can't, or `None` if it can.
-    let mut outcomes = idle_volumes_to_drain(state, node);
-    outcomes.extend(
-        checkpoints_to_copy(state, node).map(|checkpoint| (checkpoint.subject.task.clone(), None)),
-    );
+
+    for (task, blocker) in idle_volumes_to_drain(state, node) {
+        match blocker {
+            None => plan.leaving.push(task),
+            Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
+        }
+    }
+    for checkpoint in checkpoints_to_copy(state, node) {
+        plan.leaving.push(checkpoint.subject.task.clone());
+    }
 
     let rates = LinkRates::of(state);
     for slot in time_slots(&snapshot, node, state.clock_ms()) {
         let task = slot.task.id.clone();
-        let decision = check_leaves(&mut snapshot, &slot);
-        outcomes.push((task.clone(), decision.as_ref().err().map(ToString::to_string)));
-        // `Ok(None)` is a task that will leave, but for which there is no target to choose now.
-        let Ok(Some((how, target))) = decision else { continue };
-
-        if how == Departure::Migrate {
-            let estimate = deadline::estimate(&snapshot, &rates, slot.task, Some(&target));
-            plan.transfers.insert(task.clone(), (target, estimate));
-        }
-        plan.fallbacks.extend(fallback(&slot, how).map(|how| (task, how)));
-    }
-
-    for (task, blocker) in outcomes {
-        match blocker {
-            None => plan.leaving.push(task),
-            Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
+        match simulate_departure(&mut snapshot, &slot) {
+            Err(refusal) => plan.blocked.push(BlockedTask { task, reason: refusal.to_string() }),
+            // The task will leave, but there is no target to choose for it now.
+            Ok(None) => plan.leaving.push(task),
+            Ok(Some((how, target))) => {
+                if how == Departure::Migrate {
+                    let estimate = deadline::estimate(&snapshot, &rates, slot.task, Some(&target));
+                    plan.transfers.insert(task.clone(), (target, estimate));
+                }
+                if let Some(method_and_reason) = fallback(&slot, how) {
+                    plan.fallbacks.insert(task.clone(), method_and_reason);
+                }
+                plan.leaving.push(task);
+            }
         }
     }
 
@@ -222,7 +225,7 @@ fn move_blocker(state: &State, group: &VolumeGroup<'_>) -> Option<String> {
 ///
 /// # Errors
 /// The reason why the task can't leave the node.
-fn check_leaves(
+fn simulate_departure(
     snapshot: &mut ClusterSnapshot<'_>,
     slot: &TimeSlot<'_>,
 ) -> Result<Option<(Departure, NodeName)>, Refusal> {
@@ -268,7 +271,7 @@ pub(crate) fn departure(
     // changes the snapshot, so the fallback is decided first.
     let fallback = match restart_target(snapshot, task) {
         Some(target) => Some((Departure::Restart(refusal.to_string()), target)),
-        None => stop(state, task, &refusal),
+        None => stop_for_maintenance(state, task, &refusal),
     };
 
     let lacks_room = matches!(refusal, Refusal::NoTarget { .. }) && check_preflight(task).is_ok();
@@ -323,7 +326,11 @@ fn make_room(
 }
 
 /// Has a task stop during its node's maintenance, if that is allowed and it can start there again.
-fn stop(state: &State, task: &Task, refusal: &Refusal) -> Option<(Departure, NodeName)> {
+fn stop_for_maintenance(
+    state: &State,
+    task: &Task,
+    refusal: &Refusal,
+) -> Option<(Departure, NodeName)> {
     let node = state.node_of(task).filter(|node| node.is_ready())?;
     let spec = &state.workload(&task.id.workload)?.spec;
     let is_allowed =

@@ -124,21 +124,21 @@ pub(crate) fn migration_constraints<'a>(
     let policy = policy(state, request)?;
     let source = check_task(state, task, &policy)?;
     let template = state.template(&id.workload, task.revision).ok_or_else(unknown)?;
+
     let mut restore = RestoreRequirements {
         source: source.info.capabilities.clone(),
         precopy: matches!(policy.mode, MigrationMode::PreCopy | MigrationMode::PostCopy),
     };
     restore.source.cpu_features.limit_to(template.cpu_baseline);
+
     let mut needs = TaskRequirements::to_migrate(state, task, template, restore);
     needs.volumes = snapshot.volumes(task);
 
     // During an update, the task may migrate to a requested node that only the workload's latest
     // revision selects, so that it is replaced there.
     let latest_selector = &state.require_workload(&id.workload)?.spec.template.node_selector;
-    if request
-        .target
-        .and_then(|name| state.node(name))
-        .is_some_and(|node| super::check_selector(latest_selector, node).is_ok())
+    if let Some(target) = request.target.and_then(|name| state.node(name))
+        && super::check_selector(latest_selector, target).is_ok()
     {
         needs.selector.clone_from(latest_selector);
     }

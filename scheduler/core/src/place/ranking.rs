@@ -21,7 +21,7 @@ struct Score<'a> {
     /// Whether migrating to this node would freeze the task for the whole transfer (no pre-copy).
     needs_stop_copy: bool,
     /// The node's score under the soft placement rules, which outrank load. See
-    /// [`super::SoftRuleScore::above_load`].
+    /// [`super::SoftRulePenalty::outranking_load`].
     rules: (usize, u64, bool),
     /// Whether a rolling maintenance has yet to drain the node, so that the task would migrate
     /// again.
@@ -117,7 +117,7 @@ fn score<'a>(
     let state = snapshot.state();
     let needs = &constraints.needs;
     let name = &node.name;
-    let fit = constraints.fit(snapshot, node);
+    let penalty = constraints.soft_rule_penalty(snapshot, node);
 
     let reserved =
         snapshot.reserved(name, Horizon::Now).plus(Reservation::of_requests(needs.amounts));
@@ -132,7 +132,7 @@ fn score<'a>(
 
     Ok(Score {
         needs_stop_copy: needs_stop_copy(needs, node),
-        rules: fit.above_load(),
+        rules: penalty.outranking_load(),
         awaits_maintenance: state
             .open_maintenance()
             .is_some_and(|open| open.pending.contains(name)),
@@ -141,7 +141,7 @@ fn score<'a>(
         volume_gib: needs.volumes.bytes_to(name) >> 30,
         activates_node: state.balancer().mode == BalancerMode::Consolidate
             && !snapshot.is_in_use(name),
-        siblings: fit.siblings,
+        siblings: penalty.siblings,
         is_silent: snapshot.is_silent(name),
         lacks_volumes: !needs.volumes.has_copy_on(name),
         counted_free: counted_free(snapshot, needs, node),

@@ -33,7 +33,7 @@ pub(crate) fn replacement(
 ) -> Result<Replacement, String> {
     let state = snapshot.state();
     let mut without_task = snapshot.clone();
-    without_task.remove(task);
+    without_task.mark_leaving(task);
 
     let constraints = start_constraints(&without_task, task, &workload.spec);
     // Best case: the successor fits somewhere once the task has stopped. Its own node is tried
@@ -101,9 +101,13 @@ pub(crate) fn volume_destination(
     }
 
     let mut constraints = start_constraints(snapshot, task, spec);
-    // Rank the nodes as if the volumes didn't pin the task. If they don't anyway, they needn't
-    // move.
-    constraints.needs.pinned.take()?;
+    // Rank the nodes as if the volumes didn't pin the task.
+    let was_pinned = constraints.needs.pinned.take().is_some();
+    if !was_pinned {
+        // The task can start elsewhere without its volumes, so they needn't move.
+        return None;
+    }
+
     let ranking = Ranking::new(snapshot, constraints);
     let candidates = ranking.nodes().filter(|node| node.name != volume.node && group.fits(node));
     let preferred = group.destination().or(group.replica_node());

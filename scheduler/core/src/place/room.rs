@@ -35,25 +35,25 @@ impl Room {
         if snapshot.failed_searches >= FAILED_SEARCHES_MAX {
             return None;
         }
-        snapshot.remove_stopping();
+        snapshot.mark_stopping_as_leaving();
 
         let state = snapshot.state();
         // Collect the nodes where only other tasks are in the way, the least reserved first.
         let mut crowded_nodes = Vec::new();
-        for node in state
-            .nodes()
-            .values()
-            .filter(|node| constraints.needs.source_node.as_ref() != Some(&node.name))
-        {
+        for node in state.nodes().values() {
+            if constraints.needs.source_node.as_ref() == Some(&node.name) {
+                continue;
+            }
+
             match constraints.check(snapshot, node, Horizon::AfterDepartures) {
+                // Enough is leaving that node already.
                 Ok(()) => return Some(Room::on(node)),
-                Err(blocker)
-                    if shortfall(&blocker).is_some()
-                        && constraints.needs.amounts.fits(node.info.allocatable()) =>
-                {
-                    crowded_nodes.push(node)
+                Err(blocker) => {
+                    let departures_help = shortfall(&blocker).is_some();
+                    if departures_help && constraints.needs.amounts.fits(node.info.allocatable()) {
+                        crowded_nodes.push(node);
+                    }
                 }
-                Err(_) => {}
             }
         }
         crowded_nodes.sort_by_cached_key(|node| {
@@ -87,7 +87,7 @@ impl Room {
         }
 
         for victim in self.victims.iter().filter_map(|id| state.task(id)) {
-            snapshot.remove(victim);
+            snapshot.mark_leaving(victim);
         }
     }
 
@@ -110,8 +110,9 @@ impl Room {
         let mut room = Room::on(node);
 
         for _ in 0..=DISPLACED_MAX {
-            let Err(blocker) = constraints.check(&trial, node, Horizon::AfterDepartures) else {
-                return Some(room);
+            let blocker = match constraints.check(&trial, node, Horizon::AfterDepartures) {
+                Ok(()) => return Some(room),
+                Err(blocker) => blocker,
             };
 
             let mut candidates = displaceable(&trial, constraints, node, &blocker);
@@ -122,10 +123,11 @@ impl Room {
                     && budgets.allows(other)
             });
 
-            let mut tried = candidates.iter().take(DISPLACED_MAX);
-            if let Some((other, target)) =
-                tried.find_map(|other| Some((other, automatic_target(&trial, other)?)))
-            {
+            let migration = candidates
+                .iter()
+                .take(DISPLACED_MAX)
+                .find_map(|other| Some((other, automatic_target(&trial, other)?)));
+            if let Some((other, target)) = migration {
                 budgets.take(other);
                 trial.migrate(other, &target);
                 room.migrations.push((other.id.clone(), target));
@@ -133,7 +135,7 @@ impl Room {
                 let victim =
                     candidates.iter().find(|other| state.priority_of(other) < preempt_below)?;
                 budgets.take(victim);
-                trial.remove(victim);
+                trial.mark_leaving(victim);
                 room.victims.push(victim.id.clone());
             }
         }

@@ -9,7 +9,7 @@ use dray_model::placement::Affinity;
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Template, WorkloadKind, WorkloadSpec};
 
-use super::{FilterSummary, TaskRequirements, feasible_with};
+use super::{FilterSummary, TaskRequirements, check_feasible_with};
 use crate::state::State;
 
 /// Returns a warning if some tasks of a spec won't fit on any node. If the spec `replaces` the
@@ -23,7 +23,9 @@ pub(crate) fn capacity_warning(
     let needs = TaskRequirements::of_spec(spec);
     // For other kinds than services, it is enough that one task fits.
     let wanted = if spec.kind == WorkloadKind::Service { spec.replicas } else { 1 };
-    let mut unplaced = wanted;
+
+    // A running task either frees its resources for its successor, or needs no new place.
+    let mut to_place = wanted;
     let mut freed = BTreeMap::<&NodeName, ResourceAmounts>::new();
     for task in
         state.tasks_of(name).filter(|task| !state.is_vacant(task) && !state.has_exited(task))
@@ -35,11 +37,29 @@ pub(crate) fn capacity_warning(
             let sum = freed.entry(node).or_default();
             *sum = sum.plus(released);
         } else {
-            unplaced = unplaced.saturating_sub(1);
+            to_place = to_place.saturating_sub(1);
         }
     }
 
-    // Fill one node after the other with the tasks that still need a place.
+    let (unplaced, tally) = fill_nodes(state, &needs, to_place, &freed);
+    match unplaced {
+        0 => None,
+        count if count == wanted => {
+            Some(format!("no node can currently run a task of this workload: {tally}"))
+        }
+        count => Some(format!("{count} of {wanted} tasks can't currently be scheduled: {tally}")),
+    }
+}
+
+/// Fills one node after the other with `task_count` tasks, counting the `freed` resources as free.
+/// Returns how many tasks are left over, and why each node took no more.
+fn fill_nodes(
+    state: &State,
+    needs: &TaskRequirements,
+    task_count: u32,
+    freed: &BTreeMap<&NodeName, ResourceAmounts>,
+) -> (u32, FilterSummary) {
+    let mut unplaced = task_count;
     let mut tally = FilterSummary::default();
     for node in state.nodes().values() {
         if unplaced == 0 {
@@ -48,7 +68,7 @@ pub(crate) fn capacity_warning(
 
         let mut free = state.free(node).plus(freed.get(&node.name).copied().unwrap_or_default());
         while unplaced > 0 {
-            if let Err(blocker) = feasible_with(&needs, node, free) {
+            if let Err(blocker) = check_feasible_with(needs, node, free) {
                 tally.count(&node.name, blocker);
                 break;
             }
@@ -58,13 +78,7 @@ pub(crate) fn capacity_warning(
         }
     }
 
-    match unplaced {
-        0 => None,
-        count if count == wanted => {
-            Some(format!("no node can currently run a task of this workload: {tally}"))
-        }
-        count => Some(format!("{count} of {wanted} tasks can't currently be scheduled: {tally}")),
-    }
+    (unplaced, tally)
 }
 
 /// Returns warnings about placement rules that have no effect or can't be satisfied in this
@@ -99,7 +113,7 @@ fn node_warnings(state: &State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();
     for rule in &template.topology_spread {
         let key = &rule.key;
-        if no_node(state, |info| info.labels.contains_key(key)) {
+        if no_node_matches(state, |info| info.labels.contains_key(key)) {
             warnings.push(format!(
                 "topologySpread: no node has the label {key}; set it with `clusterctl label node \
                  NODE {key}=a`"
@@ -108,13 +122,15 @@ fn node_warnings(state: &State, template: &Template) -> Vec<String> {
     }
 
     for rule in template.affinity.preferred() {
-        if no_node(state, |info| rule.selects(&info.labels)) {
+        if no_node_matches(state, |info| rule.selects(&info.labels)) {
             warnings.push(format!("affinity.nodes: no node matches `{rule}`"));
         }
     }
 
     for (resource, amount) in &template.counted_resources {
-        if no_node(state, |info| info.capabilities.counted.get(resource).unwrap_or(&0) >= amount) {
+        if no_node_matches(state, |info| {
+            info.capabilities.counted.get(resource).unwrap_or(&0) >= amount
+        }) {
             warnings.push(format!(
                 "countedResources: no node offers {amount} {resource} (see `[capacity.counted]` \
                  in the node agent's config)"
@@ -173,7 +189,7 @@ fn autoscaling_warnings(state: &State, spec: &WorkloadSpec) -> Vec<String> {
     }
 
     let target = policy.target_cpu;
-    if no_node(state, |info| info.capacity.cpu_millis >= target.0) {
+    if no_node_matches(state, |info| info.capacity.cpu_millis >= target.0) {
         warnings.push(format!(
             "autoscaling.targetCpu: no node has {target} CPUs; specify an amount such as 500m, \
              not a percentage"
@@ -183,6 +199,6 @@ fn autoscaling_warnings(state: &State, spec: &WorkloadSpec) -> Vec<String> {
     warnings
 }
 
-fn no_node(state: &State, matches: impl Fn(&NodeInfo) -> bool) -> bool {
+fn no_node_matches(state: &State, matches: impl Fn(&NodeInfo) -> bool) -> bool {
     !state.nodes().values().any(|node| matches(&node.info))
 }

@@ -31,7 +31,7 @@ pub struct ClusterSnapshot<'a> {
     /// Workloads for whose pending tasks the planner has set aside node capacity that the Raft log
     /// doesn't record yet.
     pub(super) held: BTreeSet<WorkloadName>,
-    has_removed_stopping: bool,
+    has_marked_stopping: bool,
     /// The tasks that planned steps take off their nodes.
     removed: BTreeSet<TaskId>,
     /// How often no room could be made for a task.
@@ -71,28 +71,32 @@ impl<'a> ClusterSnapshot<'a> {
             leaving,
             changed_loads: BTreeMap::new(),
             held: BTreeSet::new(),
-            has_removed_stopping: false,
+            has_marked_stopping: false,
             removed: BTreeSet::new(),
             failed_searches: 0,
             now_ms: state.clock_ms(),
         };
+        snapshot.move_loads_of_new_migrations();
+        snapshot
+    }
 
-        // The loads may be a few seconds old, so account for migrations started since. If the loads
-        // know of none, that is all of them, because `None` is less than any ID.
-        let unaccounted = state
-            .migrations()
-            .values()
-            .rev()
-            .take_while(|m| !loads.tasks.is_empty() && Some(m.id) > loads.last_migration);
-
-        for migration in unaccounted.filter(|m| m.phase != MigrationPhase::Aborted) {
-            if let Some(measured) = loads.task(&migration.task) {
-                snapshot.update_load(&migration.source, |load| load.without(&measured.demand));
-                snapshot.update_load(&migration.target, |load| load.with(&measured.demand));
-            }
+    /// The measured loads may be a few seconds old. Moves the load of each task whose migration has
+    /// started since from its source to its target.
+    fn move_loads_of_new_migrations(&mut self) {
+        let state = self.state;
+        let loads = self.loads;
+        if loads.tasks.is_empty() {
+            return;
         }
 
-        snapshot
+        let newest_first = state.migrations().values().rev();
+        let new = newest_first.take_while(|m| loads.last_migration.is_none_or(|last| m.id > last));
+        for migration in new.filter(|m| m.phase != MigrationPhase::Aborted) {
+            if let Some(measured) = loads.task(&migration.task) {
+                self.update_load(&migration.source, |load| load.without(&measured.demand));
+                self.update_load(&migration.target, |load| load.with(&measured.demand));
+            }
+        }
     }
 
     /// Sets the nodes whose heartbeats the leader is currently missing.
@@ -138,7 +142,7 @@ impl<'a> ClusterSnapshot<'a> {
 
     /// Marks a task's reservations as leaving its node and subtracts its load, in this projection
     /// of the cluster.
-    pub(crate) fn remove(&mut self, task: &Task) {
+    pub(crate) fn mark_leaving(&mut self, task: &Task) {
         let Some(node) = &task.node else { return };
         self.removed.insert(task.id.clone());
         self.leaving.entry(node.clone()).or_default().add(self.state.claim(task));
@@ -153,12 +157,12 @@ impl<'a> ClusterSnapshot<'a> {
             self.state.needs(&task.id).minus(disk(self.volumes(task).reserved_bytes_on(target)));
         let claim = ResourceClaim { amounts, ..self.state.claim(task) };
         self.add(target, claim, &self.demand(task));
-        self.remove(task);
+        self.mark_leaving(task);
     }
 
     /// Counts all stopping tasks as leaving their nodes. Idempotent.
-    pub(crate) fn remove_stopping(&mut self) {
-        if std::mem::replace(&mut self.has_removed_stopping, true) {
+    pub(crate) fn mark_stopping_as_leaving(&mut self) {
+        if std::mem::replace(&mut self.has_marked_stopping, true) {
             return;
         }
 
@@ -168,7 +172,7 @@ impl<'a> ClusterSnapshot<'a> {
                 && !state.is_vacant(task)
                 && !state.has_exited(task)
             {
-                self.remove(task);
+                self.mark_leaving(task);
             }
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
 use dray_model::node_probe::NodeProbe;
-use dray_model::{Task, Workload};
+use dray_model::{Node, Task, Workload};
 
 use crate::checkpoints::start_source;
 use crate::place::{ClusterSnapshot, Constraints, Horizon, PinnedNode, Ranking, TaskRequirements};
@@ -84,20 +84,23 @@ fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
     }
 
     let node = state.node_of(task)?;
-    let name = &node.name;
     if node.silent {
-        return Some(silent_reason(name));
+        return Some(silent_reason(&node.name));
     }
-    if node.is_ready() {
-        return node
-            .faults
-            .get(&NodeProbe::Overlay)
-            .map(|fault| format!("unreachable on {name}: {}", fault.message));
+    if !node.is_ready() {
+        return lost_reason(state, task, node);
     }
 
+    let fault = node.faults.get(&NodeProbe::Overlay)?;
+    Some(format!("unreachable on {}: {}", node.name, fault.message))
+}
+
+/// Explains what keeps a task on a lost node from starting elsewhere, and names the way out.
+fn lost_reason(state: &State, task: &Task, node: &Node) -> Option<String> {
+    let name = &node.name;
     let grant = state.epoch_grants().get(&task.id)?;
-    // The node is lost. A task without a lease never restarts elsewhere by itself, so the only way
-    // out is a failover to a replica.
+    // A task without a lease never restarts elsewhere by itself, so the only way out is a failover
+    // to a replica.
     if !grant.on_node_loss.is_leased() {
         let replica_node = &VolumeGroup::of_slot(state, &task.id)?.complete_replica()?.node;
         let first_step = if node.off {
@@ -113,13 +116,15 @@ fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
         ));
     }
 
+    if node.has_expired(grant.lease_ms) {
+        return None;
+    }
+
     let lease = humantime::format_duration(Duration::from_millis(grant.lease_ms));
-    (!node.has_expired(grant.lease_ms)).then(|| {
-        format!(
-            "{name} is lost, but may run the task for its lease of {lease}; if the machine is \
-             off, run `clusterctl node off {name}`"
-        )
-    })
+    Some(format!(
+        "{name} is lost, but may run the task for its lease of {lease}; if the machine is off, run \
+         `clusterctl node off {name}`"
+    ))
 }
 
 /// Returns the node to which a stopped task's volumes are on their way. The task waits for them.
@@ -178,6 +183,7 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
 
 /// Explains why no node has room for a task. Returns `None` if one has.
 fn capacity_reason(state: &State, task: &Task, needs: TaskRequirements) -> Option<String> {
+    // This repeats the planner's steps. Their reservations change only this throwaway snapshot.
     let mut snapshot = ClusterSnapshot::new(state);
     let constraints = Constraints::new(&snapshot, &task.id.workload, needs);
 
@@ -192,7 +198,7 @@ fn capacity_reason(state: &State, task: &Task, needs: TaskRequirements) -> Optio
         return None;
     }
 
-    snapshot.remove_stopping();
+    snapshot.mark_stopping_as_leaving();
     if let Some(node) = constraints.reserve_after_departures(&mut snapshot) {
         return Some(format!("waiting for tasks to leave {node}"));
     }
@@ -212,28 +218,26 @@ fn capacity_reason(state: &State, task: &Task, needs: TaskRequirements) -> Optio
 fn failover_hint(state: &State, task: &Task) -> Option<String> {
     let group = VolumeGroup::of_slot(state, &task.id)
         .filter(|group| group.policy().is_some() || group.has_replicas())?;
-    let blocker = match group.failover() {
-        Ok(replica) => {
-            let node = &replica.node;
-            let task = &task.id;
-            return Some(format!(
-                "; run `clusterctl volume failover {task:#}` to fail over to the replica on \
-                 {node} now"
-            ));
-        }
-        Err(blocker) => blocker,
-    };
 
-    let remedy = match blocker {
-        FailoverBlocker::TooFarBehind { .. } | FailoverBlocker::NeedsConsent { .. } => {
-            format!("; run `clusterctl volume failover {:#}` to accept the data loss", task.id)
+    let id = &task.id;
+    Some(match group.failover() {
+        Ok(replica) => format!(
+            "; run `clusterctl volume failover {id:#}` to fail over to the replica on {} now",
+            replica.node
+        ),
+        Err(blocker) => {
+            let remedy = match blocker {
+                FailoverBlocker::TooFarBehind { .. } | FailoverBlocker::NeedsConsent { .. } => {
+                    format!("; run `clusterctl volume failover {id:#}` to accept the data loss")
+                }
+                FailoverBlocker::NoCompleteReplica => {
+                    "; run `clusterctl get volumes` to check for older data".into()
+                }
+                FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
+            };
+            format!(", and {blocker}{remedy}")
         }
-        FailoverBlocker::NoCompleteReplica => {
-            "; run `clusterctl get volumes` to check for older data".into()
-        }
-        FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
-    };
-    Some(format!(", and {blocker}{remedy}"))
+    })
 }
 
 fn suspended_reason(state: &State, checkpoint: &CheckpointName) -> String {

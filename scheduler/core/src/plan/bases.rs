@@ -16,29 +16,30 @@ const BASE_LIFETIME_MS: u64 = 24 * 3_600_000;
 pub(super) fn plan_discards(state: &State, now_ms: u64, plan: &mut Plan) {
     let mut unused = Vec::new();
     for volume in state.volumes().records().values() {
-        unused.extend(
-            volume
-                .bases
-                .iter()
-                .filter_map(|base| Some((base.unused_since_ms?, volume, state.node(&base.node)?))),
-        );
+        for base in &volume.bases {
+            if let Some(since_ms) = base.unused_since_ms
+                && let Some(node) = state.node(&base.node)
+            {
+                unused.push((since_ms, volume, node));
+            }
+        }
     }
 
     // Unused bases reserve no disk space, so they stay only as far as the unreserved space covers
     // them. The most recently used get it first.
     unused.sort_by_key(|(since_ms, ..)| Reverse(*since_ms));
 
-    let mut free_bytes = BTreeMap::new();
+    let mut free_bytes_by_node = BTreeMap::new();
     for (since_ms, volume, node) in unused {
         let free_bytes =
-            free_bytes.entry(&node.name).or_insert_with(|| state.free(node).disk_bytes);
+            free_bytes_by_node.entry(&node.name).or_insert_with(|| state.free(node).disk_bytes);
+        let has_expired = now_ms.saturating_sub(since_ms) >= BASE_LIFETIME_MS
+            && state.open_maintenance().is_none();
         let discard = Op::DiscardBase { id: volume.id.clone(), node: node.name.clone() };
 
         if node.disk_pressure || volume.reserved_bytes > *free_bytes {
             plan.push(discard, "its disk space is needed");
-        } else if now_ms.saturating_sub(since_ms) >= BASE_LIFETIME_MS
-            && state.open_maintenance().is_none()
-        {
+        } else if has_expired {
             plan.push(discard, "it has expired");
         } else {
             *free_bytes -= volume.reserved_bytes;

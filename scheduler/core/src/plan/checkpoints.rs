@@ -12,7 +12,7 @@ use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase};
 use super::Plan;
 use crate::checkpoints::{chain, is_available, over_replicated};
 use crate::command::{CheckpointRequest, Op};
-use crate::place::checkpointing::check;
+use crate::place::checkpointing;
 use crate::state::State;
 
 /// Fails checkpoints that have exceeded their deadline.
@@ -40,7 +40,7 @@ pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
             continue;
         }
 
-        if plan_next(state, task, policy, made, plan) {
+        if try_plan_next(state, task, policy, made, plan) {
             busy.insert(node);
         }
     }
@@ -141,15 +141,15 @@ fn is_due(task: &Task, policy: CheckpointPolicy, made: &[&Checkpoint], now_ms: u
 
 /// Plans a task's next periodic checkpoint. Returns `false` if none can be taken now.
 /// `earlier` has its periodic checkpoints so far, newest last.
-fn plan_next(
+fn try_plan_next(
     state: &State,
     task: &Task,
     policy: CheckpointPolicy,
     earlier: &[&Checkpoint],
     plan: &mut Plan,
 ) -> bool {
-    let base = base(state, task, policy, earlier);
-    if check(state, &task.id, base.as_ref()).is_err() {
+    let base = incremental_base(state, task, policy, earlier);
+    if checkpointing::check(state, &task.id, base.as_ref()).is_err() {
         return false;
     }
 
@@ -168,7 +168,7 @@ fn plan_next(
 /// Returns the checkpoint that the next incremental checkpoint builds on: the last ready one, if it
 /// has the task's current revision and node, and its chain of incremental checkpoints isn't too
 /// long.
-fn base(
+fn incremental_base(
     state: &State,
     task: &Task,
     policy: CheckpointPolicy,

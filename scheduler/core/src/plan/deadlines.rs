@@ -31,7 +31,8 @@ pub(super) fn plan_timeouts(state: &State, now_ms: u64, config: &PlannerConfig, 
         }
 
         // Progress restarts the timeout, so it is looked at before the deadline.
-        if let Some(op) = members.iter().find_map(|member| extension(state, member, now_ms, config))
+        if let Some(op) =
+            members.iter().find_map(|member| extension_for_progress(state, member, now_ms, config))
         {
             plan.push(op, "the migration is making progress");
             continue;
@@ -51,7 +52,7 @@ pub(super) fn plan_timeouts(state: &State, now_ms: u64, config: &PlannerConfig, 
     }
 }
 
-fn extension(
+fn extension_for_progress(
     state: &State,
     migration: &Migration,
     now_ms: u64,

@@ -30,8 +30,7 @@ const DEADLINE_RETRY_MS: u64 = 1000;
 /// For how long a failed migration confirms a blocker.
 const CONFIRMED_MS: u64 = 60_000;
 
-/// Plans the next steps of all drains. Each task that may leave its node now gets a migration or a
-/// fallback, within the limits on concurrent migrations and its workload's disruption budget.
+/// Plans the next steps of all drains.
 pub(super) fn plan_drains<'a>(
     snapshot: &mut ClusterSnapshot<'a>,
     budgets: &mut DisruptionBudgets<'a>,
@@ -41,64 +40,112 @@ pub(super) fn plan_drains<'a>(
 ) {
     let state = snapshot.state();
     plan_restores(state, plan);
+
     let draining: Vec<&Node> = state.nodes().values().filter(|node| node.draining).collect();
-    let outgoing: Vec<&Migration> =
-        draining.iter().flat_map(|node| outgoing(state, &node.name)).collect();
-    let mut planned_in_cluster = 0;
+    let in_progress = draining.iter().flat_map(|node| outgoing(state, &node.name)).collect();
+    let mut planner = DrainPlanner {
+        snapshot,
+        budgets,
+        now_ms,
+        config,
+        in_progress,
+        planned_sources: Vec::new(),
+    };
 
     for node in draining {
-        plan_restarts_elsewhere(snapshot, node, plan);
-        plan_completion(snapshot, node, plan);
+        plan_restarts_elsewhere(planner.snapshot, node, plan);
+        plan_completion(planner.snapshot, node, plan);
         plan_takeovers(state, node, plan);
+        planner.plan_departures(node, plan);
+    }
+}
 
-        let (node_limit, retry_ms) = pace(state, node, config);
-        let slots = time_slots(snapshot, &node.name, now_ms);
+/// What the drains of one planning pass share.
+struct DrainPlanner<'a, 'p> {
+    snapshot: &'p mut ClusterSnapshot<'a>,
+    budgets: &'p mut DisruptionBudgets<'a>,
+    now_ms: u64,
+    config: &'p PlannerConfig,
+    /// The migrations off draining nodes that were in progress before this pass.
+    in_progress: Vec<&'a Migration>,
+    /// The source of each migration that this pass has planned.
+    planned_sources: Vec<&'a NodeName>,
+}
+
+/// How many migrations off draining nodes a task has to wait for.
+struct MigrationsAhead {
+    on_node: usize,
+    in_cluster: usize,
+}
+
+impl<'a> DrainPlanner<'a, '_> {
+    /// Plans a migration, or a fallback such as a restart, for each task that may leave `node` now,
+    /// within the limits on concurrent migrations and its workload's disruption budget.
+    fn plan_departures(&mut self, node: &'a Node, plan: &mut Plan) {
+        let state = self.snapshot.state();
+        let now_ms = self.now_ms;
+        let (node_limit, retry_ms) = pace(state, node, self.config);
+        let slots = time_slots(self.snapshot, &node.name, now_ms);
         let mut is_sending_large = slots.iter().any(|slot| fills_link(state, slot));
-        let mut planned_here = 0;
 
         for slot in slots {
-            // Count the migrations that this task has to wait for: those just planned, and those in
-            // progress that it doesn't overtake.
-            let lane = Lane { is_drain: true, namespace: slot.task.id.namespace() };
-            let not_overtaken = outgoing.iter().filter(|other| !lane.overtakes(other, now_ms));
-            let active_in_cluster = planned_in_cluster + not_overtaken.clone().count();
-            let active_here =
-                planned_here + not_overtaken.filter(|other| other.source == node.name).count();
+            let ahead = self.migrations_ahead(&slot.task.id, &node.name);
+            let is_node_busy = ahead.on_node >= node_limit;
+            let is_cluster_busy = ahead.in_cluster >= self.config.drain_migrations_max;
             // A drain with a deadline ignores the cluster's limit. It obeys the node's limit only
             // for migrations, below, so that its fallbacks never wait.
-            if node.drain_deadline.is_none()
-                && (active_here >= node_limit || active_in_cluster >= config.drain_migrations_max)
-            {
+            if node.drain_deadline.is_none() && (is_node_busy || is_cluster_busy) {
                 continue;
             }
 
-            // A task pauses after a failed attempt.
-            if has_failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms))
-                || !budgets.allows(slot.task)
-            {
+            let awaits_retry =
+                has_failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms));
+            if awaits_retry || !self.budgets.allows(slot.task) {
                 continue;
             }
 
-            let Ok((how, target)) = confirmed_departure(snapshot, &slot, now_ms) else { continue };
+            let Ok((how, target)) = confirmed_departure(self.snapshot, &slot, now_ms) else {
+                continue;
+            };
             if matches!(how, Departure::Migrate | Departure::MakeRoom(_)) {
-                // Large tasks go one at a time, or none might finish. A task that is late anyway
-                // goes alone, so that it doesn't slow down the others.
-                if active_here >= node_limit
-                    || (slot.is_large() && is_sending_large)
-                    || (slot.is_late && active_here > 0)
-                {
+                // Large tasks go one at a time, or none might finish.
+                let awaits_link = slot.is_large() && is_sending_large;
+                // A task that misses the deadline anyway must not slow down the others.
+                let yields_to_others = slot.is_late && ahead.on_node > 0;
+                if is_node_busy || awaits_link || yields_to_others {
                     continue;
                 }
-                planned_in_cluster += 1;
-                planned_here += 1;
+
+                self.planned_sources.push(&node.name);
                 is_sending_large |= slot.is_large();
             }
 
-            budgets.take(slot.task);
-            how.project(snapshot, slot.task, &target);
+            self.budgets.take(slot.task);
+            how.project(self.snapshot, slot.task, &target);
             let reason = MigrationReason::Drain { node: node.name.clone() };
-            plan_departure(&slot, (how, target), &reason, plan);
+            plan_departure(&slot, how, target, &reason, plan);
         }
+    }
+
+    /// Counts the migrations that a task on `node` has to wait for: those just planned, and those
+    /// in progress that it doesn't overtake.
+    fn migrations_ahead(&self, task: &TaskId, node: &NodeName) -> MigrationsAhead {
+        let lane = Lane { is_drain: true, namespace: task.namespace() };
+        let sources = self
+            .in_progress
+            .iter()
+            .filter(|other| !lane.overtakes(other, self.now_ms))
+            .map(|other| &other.source)
+            .chain(self.planned_sources.iter().copied());
+
+        let mut ahead = MigrationsAhead { on_node: 0, in_cluster: 0 };
+        for source in sources {
+            ahead.in_cluster += 1;
+            if source == node {
+                ahead.on_node += 1;
+            }
+        }
+        ahead
     }
 }
 
@@ -160,10 +207,10 @@ fn holds_up_drain(state: &State, node: &Node, migration: &Migration) -> bool {
         .history
         .first()
         .is_some_and(|requested| requested.at_ms <= node.draining_since_ms);
-    // No bandwidth limit counts as the highest one.
     let workload_limit = state
         .workload(&migration.task.workload)
         .and_then(|workload| workload.spec.migration.bandwidth);
+    // No bandwidth limit counts as the highest one.
     let is_throttled = migration.params.bandwidth_bytes_per_s.unwrap_or(u64::MAX)
         < workload_limit.map_or(u64::MAX, |limit| limit.0);
 
@@ -198,7 +245,8 @@ fn confirmed_departure(
 /// Adds the commands by which a task leaves its node in the way that has been decided.
 fn plan_departure(
     slot: &TimeSlot<'_>,
-    (how, target): (Departure, NodeName),
+    how: Departure,
+    target: NodeName,
     reason: &MigrationReason,
     plan: &mut Plan,
 ) {

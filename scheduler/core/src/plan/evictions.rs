@@ -122,13 +122,14 @@ fn restart_elsewhere(
         return None;
     }
 
-    // A task that has started here during the fault has failed to move its volumes.
-    let has_returned = spec.template.has_volumes() && task.observed.since_ms > fault_since_ms;
+    // A task that has started here again during the fault has failed to move its volumes.
+    let volume_move_failed = spec.template.has_volumes() && task.observed.since_ms > fault_since_ms;
     let is_allowed = spec.node_loss() == NodeLossPolicy::Restart
         || spec.migration.fallback == MigrationFallback::Restart;
     let due_ms = fault_since_ms + RESTART_DELAY_MS.max(state.epoch_grants().lease_ms(&task.id));
     let is_stuck = snapshot.now_ms() >= due_ms && !may_migrate_soon(snapshot, task);
-    if !(is_crashing(task) || (is_allowed && is_stuck && !has_returned)) {
+    let is_justified = is_crashing(task) || (is_allowed && is_stuck && !volume_move_failed);
+    if !is_justified {
         return None;
     }
 
@@ -165,16 +166,7 @@ fn affected_by_fault<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<
         }
 
         let mut tasks = to_drain(state, &node.name);
-        tasks.retain(|task| {
-            state.template_of(task).is_some_and(|template| {
-                TaskRequirements {
-                    floating_ip: Ok(task.floating_ip),
-                    ..TaskRequirements::of_template(template)
-                }
-                .depends_on(probe)
-            })
-        });
-
+        tasks.retain(|task| depends_on_probe(state, task, probe));
         if !tasks.is_empty() {
             return Some(Eviction {
                 tasks,
@@ -185,6 +177,15 @@ fn affected_by_fault<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<
     }
 
     None
+}
+
+fn depends_on_probe(state: &State, task: &Task, probe: &NodeProbe) -> bool {
+    let Some(template) = state.template_of(task) else { return false };
+    let needs = TaskRequirements {
+        floating_ip: Ok(task.floating_ip),
+        ..TaskRequirements::of_template(template)
+    };
+    needs.depends_on(probe)
 }
 
 /// Returns the tasks that could relieve a node which a resize has overcommitted.
@@ -217,23 +218,23 @@ fn filling_disk<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Evict
 
     let mut tasks = to_drain(state, &node.name);
     tasks.retain(|task| snapshot.volumes(task).used_bytes() >= RELIEVING_BYTES_MIN);
-
-    // The copy on this node may become the replica, which then needs a third node.
-    tasks.retain(|task| {
-        VolumeGroup::of_slot(state, &task.id).is_some_and(|group| {
-            state
-                .nodes()
-                .values()
-                .any(|other| group.may_move_to(other) && group.replica_node() != Some(&other.name))
-        })
-    });
-
+    tasks.retain(|task| can_move_to_third_node(state, task));
     tasks.sort_by_cached_key(|task| Reverse(snapshot.volumes(task).used_bytes()));
     Some(Eviction {
         tasks,
         reason: format!("capacity: the disk of {} is nearly full", node.name),
         fault_since_ms: None,
     })
+}
+
+/// Whether a task's volumes could move to a node that doesn't have their replica. On the replica's
+/// node, they would only swap roles: the copy on the full disk may become the replica.
+fn can_move_to_third_node(state: &State, task: &Task) -> bool {
+    let Some(group) = VolumeGroup::of_slot(state, &task.id) else { return false };
+    state
+        .nodes()
+        .values()
+        .any(|other| group.may_move_to(other) && group.replica_node() != Some(&other.name))
 }
 
 fn is_freeing_disk(state: &State, node: &NodeName) -> bool {

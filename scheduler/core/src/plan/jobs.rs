@@ -52,9 +52,12 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     }
 
     let done = tasks.iter().filter(|task| state.is_done(task)).count();
+    if run_failure.is_none() && done < workload.slots().len() {
+        return;
+    }
+
     let reason = match &run_failure {
         Some(failure) => failure.reason.clone(),
-        None if done < workload.slots().len() => return,
         None => "all tasks succeeded".into(),
     };
     let op = Op::FinishRun {
@@ -64,7 +67,8 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     };
     plan.push(op, reason);
 
-    // Keep later planners from creating or placing tasks of the finished run.
+    // A plan has one step per task. Marking the tasks as handled keeps the later stages from
+    // creating or placing them for the finished run.
     for slot in workload.slots() {
         plan.tasks.insert(TaskId { workload: workload.name.clone(), slot });
     }
@@ -79,7 +83,11 @@ fn task_failure(state: &State, task: &Task, now_ms: u64) -> Option<TaskFailure> 
         return Some(failure(&task.id, message.clone()));
     }
 
-    let exit = last_exit.filter(|exit| state.is_done(task) && !exit.success())?;
+    let exit = (*last_exit)?;
+    if exit.success() || !state.is_done(task) {
+        return None;
+    }
+
     let restart_note = match restarts {
         0 => String::new(),
         1 => " after 1 restart".into(),

@@ -28,7 +28,7 @@ pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut
         // For these tasks no node fits, or the best one is silent. Reserve capacity that is being
         // freed, so that later tasks don't take it.
         for constraints in place_pending(workload, snapshot, plan) {
-            snapshot.remove_stopping();
+            snapshot.mark_stopping_as_leaving();
             if constraints.reserve_after_departures(snapshot).is_none()
                 && constraints.needs.pinned.is_none()
             {
@@ -74,59 +74,77 @@ fn place_pending<'a>(
 ) -> Vec<Constraints> {
     const UNPLACED_MAX: usize = 16;
 
-    // A workload's tasks differ only in leftovers from migrations, checkpoints to restore, pinned
-    // nodes and floating IPs. Rank the nodes once for all tasks with none of these.
-    let mut shared_ranking: Option<Ranking<'a>> = None;
     let state = snapshot.state();
     let mut unplaced = Vec::new();
+    // Ranking all nodes is costly, so a task passes its ranking on to the next if both have common
+    // requirements, and nothing has outdated it.
+    let mut reusable_ranking: Option<Ranking<'a>> = None;
     let mut nodes_reranked = 0;
+
     for (task, needs) in tasks_to_place(state, workload) {
         if plan.is_full() || nodes_reranked > RANKED_NODES_MAX {
             break;
         }
 
-        // A task for which others were preempted goes to that node, as soon as they have left.
-        if task.nominated_node.is_some()
-            && let Some((node, when)) = Constraints::new(snapshot, &workload.name, needs.clone())
-                .reserve_nominated(snapshot, task)
-        {
-            if when == Horizon::Now {
-                place(task, node.clone(), plan);
-            }
-            // The reservation has changed that node's score.
-            shared_ranking = None;
+        let previous_ranking = reusable_ranking.take();
+        if try_nominated_node(snapshot, task, &needs, plan) {
             continue;
         }
 
-        let can_share_ranking = needs.leftovers.is_empty()
-            && needs.restore.is_none()
-            && needs.pinned.is_none()
-            && needs.floating_ip == Ok(None);
-        let mut ranking = match shared_ranking.take() {
-            Some(ranking) if can_share_ranking => ranking,
+        let is_common = has_common_requirements(&needs);
+        let mut ranking = match previous_ranking {
+            Some(ranking) if is_common => ranking,
             _ => Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)),
         };
 
-        // With a topology spread, each placement changes the scores of other nodes.
-        let mut is_outdated = false;
         if let Some(node) = ranking.reserve_best(snapshot) {
             place(task, node, plan);
-            is_outdated = ranking.constraints.has_domains();
+            // With a topology spread, each placement changes the scores of the other nodes.
+            if ranking.constraints.has_topology_spread() {
+                nodes_reranked += state.nodes().len();
+                continue;
+            }
         } else {
-            plan_volume_move(snapshot, (workload, task), &ranking.constraints, plan);
+            plan_volume_move(snapshot, workload, task, &ranking.constraints, plan);
             if unplaced.len() < UNPLACED_MAX {
                 unplaced.push(ranking.constraints.clone());
             }
         }
 
-        if is_outdated {
-            nodes_reranked += state.nodes().len();
-        } else if can_share_ranking {
-            shared_ranking = Some(ranking);
+        if is_common {
+            reusable_ranking = Some(ranking);
         }
     }
 
     unplaced
+}
+
+/// Reserves the node on which others were preempted for a task, and places the task as soon as they
+/// have left. Returns `false` if the task has no such node, or can't go there after all.
+fn try_nominated_node(
+    snapshot: &mut ClusterSnapshot<'_>,
+    task: &Task,
+    needs: &TaskRequirements,
+    plan: &mut Plan,
+) -> bool {
+    if task.nominated_node.is_none() {
+        return false;
+    }
+
+    let constraints = Constraints::new(snapshot, &task.id.workload, needs.clone());
+    let Some((node, when)) = constraints.reserve_nominated(snapshot, task) else { return false };
+    if when == Horizon::Now {
+        place(task, node.clone(), plan);
+    }
+    true
+}
+
+/// Whether a task has none of the requirements in which the tasks of one workload can differ.
+fn has_common_requirements(needs: &TaskRequirements) -> bool {
+    needs.leftovers.is_empty()
+        && needs.restore.is_none()
+        && needs.pinned.is_none()
+        && needs.floating_ip == Ok(None)
 }
 
 fn place(task: &Task, node: NodeName, plan: &mut Plan) {
@@ -136,7 +154,8 @@ fn place(task: &Task, node: NodeName, plan: &mut Plan) {
 /// Moves the volumes of a task that can't start on their node to one where it can.
 fn plan_volume_move(
     snapshot: &ClusterSnapshot<'_>,
-    (workload, task): (&Workload, &Task),
+    workload: &Workload,
+    task: &Task,
     constraints: &Constraints,
     plan: &mut Plan,
 ) {

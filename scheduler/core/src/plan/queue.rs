@@ -25,9 +25,9 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
     // Nodes and links that an earlier migration of the lane is queued for.
     let mut waited_for_by_lane: BTreeMap<Lane<'_>, BTreeSet<LimitScope<'_>>> = BTreeMap::new();
 
-    for members in waiting(state) {
+    for members in queued_groups(state) {
         let Some(first) = members.first() else { continue };
-        if let Some(failure) = blocker(state, &members) {
+        if let Some(failure) = reason_to_abort(state, &members) {
             plan.push(
                 Op::AbortMigration { id: first.id, failure },
                 "the migration can no longer start",
@@ -41,18 +41,28 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
             .or_insert_with(|| migration_group::in_progress(state, lane, now_ms));
         let waited_for = waited_for_by_lane.entry(lane).or_default();
         let scopes = migration_group::limit_scopes(members.iter().copied());
-        let mut blocked_scopes = Vec::new();
+
+        let mut waits_for_node = false;
+        let mut waits_for_link = false;
         for &scope in &scopes {
-            let taken = in_progress.get(&scope).unwrap_or(&0) + admitted.get(&scope).unwrap_or(&0);
-            if waited_for.contains(&scope) || taken >= config.limit(state, scope) {
-                blocked_scopes.push(scope);
+            let running =
+                in_progress.get(&scope).unwrap_or(&0) + admitted.get(&scope).unwrap_or(&0);
+            if waited_for.contains(&scope) || running >= config.limit(state, scope) {
+                match scope {
+                    LimitScope::Node(_) => waits_for_node = true,
+                    LimitScope::Link(..) => waits_for_link = true,
+                }
             }
         }
 
-        if !blocked_scopes.is_empty() {
-            // A migration that only waits for a link doesn't hold up the other links of its nodes.
-            let links_only = blocked_scopes.into_iter().all(LimitScope::is_link);
-            waited_for.extend(scopes.into_iter().filter(|scope| !links_only || scope.is_link()));
+        // A migration that waits keeps its place in the lane. If it only waits for a link, it
+        // doesn't hold up the other links of its nodes.
+        if waits_for_node {
+            waited_for.extend(scopes);
+            continue;
+        }
+        if waits_for_link {
+            waited_for.extend(scopes.into_iter().filter(|scope| scope.is_link()));
             continue;
         }
 
@@ -101,7 +111,7 @@ fn reserve_op(
 }
 
 /// Returns the queued migration groups, in the order in which they get their turn.
-fn waiting(state: &State) -> impl Iterator<Item = Vec<&Migration>> {
+fn queued_groups(state: &State) -> impl Iterator<Item = Vec<&Migration>> {
     let mut lengths: BTreeMap<Lane<'_>, usize> = BTreeMap::new();
     let mut queue = BTreeMap::new();
     for members in migration_group::undecided(state) {
@@ -118,7 +128,7 @@ fn waiting(state: &State) -> impl Iterator<Item = Vec<&Migration>> {
 }
 
 /// Returns the reason why a queued migration group can no longer start, if any.
-fn blocker(state: &State, members: &[&Migration]) -> Option<String> {
+fn reason_to_abort(state: &State, members: &[&Migration]) -> Option<String> {
     let closed = |m: &&&Migration| state.node(&m.target).is_none_or(|node| !node.is_schedulable());
     let closed = members.iter().find(closed)?;
     Some(format!("{} no longer accepts tasks", closed.target))

@@ -39,21 +39,10 @@ pub(super) fn plan_updates<'a>(
         |workload: &&Workload| !workload.deleting && !workload.spec.kind.is_job();
     for workload in state.unsettled().filter(has_rolling_updates) {
         let update = Update { state, workload, now_ms: snapshot.now_ms() };
-        match update.next() {
+        match update.next_action() {
             UpdateAction::Wait => {}
             UpdateAction::Replace(tasks) => {
-                for task in tasks {
-                    if let Err(why) =
-                        plan_replacement(&mut snapshot, budgets, (workload, task), plan)
-                    {
-                        // The task keeps running, and the next pass tries again, until the progress
-                        // deadline fails the update.
-                        if update.has_stalled() {
-                            plan_failure(workload, failure(task, &why), plan);
-                        }
-                        break;
-                    }
-                }
+                plan_batch(&mut snapshot, budgets, &update, tasks, plan)
             }
             UpdateAction::Settle => {
                 let op = Op::CompleteUpdate {
@@ -67,11 +56,31 @@ pub(super) fn plan_updates<'a>(
     }
 }
 
+/// Plans the replacement of `tasks`, up to the first that has to keep running. The next pass tries
+/// that one again, until the progress deadline fails the update.
+fn plan_batch<'a>(
+    snapshot: &mut ClusterSnapshot<'a>,
+    budgets: &mut DisruptionBudgets<'a>,
+    update: &Update<'_>,
+    tasks: Vec<&'a Task>,
+    plan: &mut Plan,
+) {
+    for task in tasks {
+        if let Err(why) = plan_replacement(snapshot, budgets, update.workload, task, plan) {
+            if update.has_stalled() {
+                plan_failure(update.workload, failure(task, &why), plan);
+            }
+            return;
+        }
+    }
+}
+
 /// Plans the next step in replacing a task, or returns why it has to keep running.
 fn plan_replacement<'a>(
     snapshot: &mut ClusterSnapshot<'a>,
     budgets: &mut DisruptionBudgets<'a>,
-    (workload, task): (&Workload, &'a Task),
+    workload: &Workload,
+    task: &'a Task,
     plan: &mut Plan,
 ) -> Result<(), String> {
     // A task that serves is stopped only if its successor could start. One that isn't running, or
@@ -91,7 +100,8 @@ fn plan_replacement<'a>(
     match step {
         None => plan.push_for(&task.id, stop, reason.to_string()),
         Some(Replacement::Stop(node)) => {
-            snapshot.remove(task);
+            // Reserve the successor's place, so that no other replacement counts on it.
+            snapshot.mark_leaving(task);
             start_constraints(snapshot, task, &workload.spec).reserve(snapshot, &node);
             plan.push_for(&task.id, stop, reason.to_string());
         }
@@ -133,9 +143,9 @@ enum UpdateAction<'a> {
 }
 
 /// The status of one of a workload's tasks during a rolling update.
-enum SlotStatus<'a> {
+enum SlotStatus {
     /// The task runs an old revision and can be replaced.
-    Old { task: &'a Task, ready: bool },
+    Old,
     /// The task runs an old revision and is migrating. It isn't replaced until the migration
     /// finishes.
     Migrating,
@@ -147,6 +157,18 @@ enum SlotStatus<'a> {
     Failed(TaskFailure),
 }
 
+/// How far a rolling update has come, among the tasks that it waits for.
+struct UpdateProgress<'a> {
+    /// The tasks that have yet to be replaced, highest ordinal first.
+    old: Vec<&'a Task>,
+    /// The slots whose task is being replaced, isn't steady yet, or doesn't exist yet.
+    progressing: u32,
+    /// The steady tasks, without surge tasks.
+    steady: u32,
+    /// A task that runs the new revision, but isn't steady yet.
+    running_but_unsteady: Option<&'a Task>,
+}
+
 struct Update<'a> {
     state: &'a State,
     workload: &'a Workload,
@@ -155,77 +177,96 @@ struct Update<'a> {
 
 impl<'a> Update<'a> {
     /// Decides what the rolling update does now.
-    fn next(&self) -> UpdateAction<'a> {
+    fn next_action(&self) -> UpdateAction<'a> {
         if self.workload.rollout.is_some_and(|rollout| rollout.paused) {
             return UpdateAction::Wait;
         }
 
-        // The update doesn't wait for tasks that have no node to run on.
+        // The update skips tasks that have no node to run on.
         let mut pending_reasons = PendingReasons::new(self.state);
-        let (unplaceable, awaited): (Vec<&Task>, Vec<&Task>) =
+        let (skipped, awaited): (Vec<&Task>, Vec<&Task>) =
             self.state.desired_tasks_of(self.workload).rev().partition(|task| {
                 self.is_unavailable_daemon(task)
-                    || (self.was_pending(task) && pending_reasons.is_stuck(task))
+                    || (self.was_pending_before_update(task) && pending_reasons.is_stuck(task))
             });
-        let expected = self.workload.wanted() - u32::try_from(unplaceable.len()).unwrap_or(0);
+        let awaited_slots = self.workload.wanted() - u32::try_from(skipped.len()).unwrap_or(0);
 
         // If no task can be placed at all, the update can't succeed, and fails at its deadline. A
         // daemon just waits for its nodes.
-        if expected == 0
-            && let Some(task) = unplaceable.first().filter(|task| !self.state.is_daemon_task(task))
+        if awaited_slots == 0
+            && let Some(task) = skipped.first()
+            && !self.state.is_daemon_task(task)
         {
             return self.deadline_failure(task).map_or(UpdateAction::Wait, UpdateAction::Fail);
         }
 
+        let progress = match self.progress(awaited, awaited_slots) {
+            Ok(progress) => progress,
+            Err(failure) => return UpdateAction::Fail(failure),
+        };
+
+        let all_are_steady = progress.steady == awaited_slots - self.workload.surge();
+        // If tasks were skipped, at least one other must show that the revision works.
+        let is_proven = progress.steady > 0 || skipped.is_empty();
+        if all_are_steady && is_proven && self.workload.rollout.is_some() {
+            return UpdateAction::Settle;
+        }
+
+        let batch = self.next_batch(&progress);
+        if !batch.is_empty() {
+            return UpdateAction::Replace(batch);
+        }
+
+        // A task whose readiness flaps never misses a deadline of its own, and would hold the
+        // update up forever.
+        match progress.running_but_unsteady.and_then(|task| self.flapping_failure(task)) {
+            Some(failure) => UpdateAction::Fail(failure),
+            None => UpdateAction::Wait,
+        }
+    }
+
+    /// Sums up the status of `tasks`, which are the existing tasks of `slot_count` slots. Returns
+    /// the first failure instead, if there is one.
+    fn progress(
+        &self,
+        tasks: Vec<&'a Task>,
+        slot_count: u32,
+    ) -> Result<UpdateProgress<'a>, TaskFailure> {
         let mut old = Vec::new();
-        // Every expected slot counts as in progress until its task turns out not to be. That
-        // includes the slots whose task doesn't exist yet.
-        let mut progressing = expected;
         let mut steady = 0;
         let mut running_but_unsteady = None;
-        for task in awaited {
+        // A slot without a task is progressing too, so count the slots that aren't.
+        let mut not_progressing = 0;
+
+        for task in tasks {
             match self.slot_status(task) {
-                SlotStatus::Failed(failure) => return UpdateAction::Fail(failure),
-                SlotStatus::Old { task, ready } => old.push((task, ready)),
-                SlotStatus::Migrating => {}
-                // A surge task doesn't need to be steady for the update to complete.
-                SlotStatus::Steady if !self.is_surge(task) => steady += 1,
-                SlotStatus::Steady => {}
+                SlotStatus::Failed(failure) => return Err(failure),
                 SlotStatus::Progressing => {
                     if self.runs_new_revision(task) {
                         running_but_unsteady = Some(task);
                     }
-                    continue;
+                }
+                SlotStatus::Migrating => not_progressing += 1,
+                SlotStatus::Old => {
+                    not_progressing += 1;
+                    old.push(task);
+                }
+                SlotStatus::Steady => {
+                    not_progressing += 1;
+                    // A surge task doesn't need to be steady for the update to complete.
+                    if !self.is_surge(task) {
+                        steady += 1;
+                    }
                 }
             }
-
-            progressing -= 1;
         }
 
-        // An update that has skipped tasks is complete only if at least one shows that the revision
-        // works.
-        let is_complete =
-            steady == expected - self.workload.surge() && (steady > 0 || unplaceable.is_empty());
-        if is_complete && self.workload.rollout.is_some() {
-            return UpdateAction::Settle;
-        }
-
-        let action =
-            if old.is_empty() { UpdateAction::Wait } else { self.replace(&old, progressing) };
-        // A task whose readiness flaps never misses a deadline of its own, and would hold the
-        // update up forever.
-        if matches!(action, UpdateAction::Wait)
-            && let Some(task) = running_but_unsteady
-            && let Some(failure) = self.flapping_failure(task)
-        {
-            return UpdateAction::Fail(failure);
-        }
-
-        action
+        let progressing = slot_count - not_progressing;
+        Ok(UpdateProgress { old, progressing, steady, running_but_unsteady })
     }
 
     /// Whether a task lacks a node for a reason other than this update.
-    fn was_pending(&self, task: &Task) -> bool {
+    fn was_pending_before_update(&self, task: &Task) -> bool {
         let is_outdated =
             |other: &Task| other.revision != self.workload.revision && !self.state.is_vacant(other);
         let is_candidate =
@@ -278,20 +319,21 @@ impl<'a> Update<'a> {
     /// traffic and are all replaced at once. Running tasks are replaced in batches, unready ones
     /// first. Even those go in batches, because they may only be overloaded and still serve
     /// traffic.
-    fn replace(&self, old: &[(&'a Task, bool)], progressing: u32) -> UpdateAction<'a> {
-        let tasks = old.iter().map(|(task, _)| *task);
-        let ended: Vec<&Task> =
-            tasks.filter(|task| task.observed.phase != TaskPhase::Running).collect();
-        if !ended.is_empty() {
-            return UpdateAction::Replace(ended);
+    fn next_batch(&self, progress: &UpdateProgress<'a>) -> Vec<&'a Task> {
+        let old = progress.old.iter().copied();
+        let not_running: Vec<&Task> =
+            old.clone().filter(|task| task.observed.phase != TaskPhase::Running).collect();
+        if !not_running.is_empty() {
+            return not_running;
         }
 
-        let all_ready = old.iter().all(|(_, ready)| *ready);
-        let batch_size = usize::try_from(self.policy().parallelism.saturating_sub(progressing))
-            .unwrap_or(usize::MAX);
-        let candidates = old.iter().filter(|(_, ready)| *ready == all_ready).map(|(task, _)| *task);
-        let chosen: Vec<&Task> = candidates.take(batch_size).collect();
-        if chosen.is_empty() { UpdateAction::Wait } else { UpdateAction::Replace(chosen) }
+        let free_turns = self.policy().parallelism.saturating_sub(progress.progressing);
+        let batch_size = usize::try_from(free_turns).unwrap_or(usize::MAX);
+        if old.clone().all(|task| task.observed.is_ready()) {
+            old.take(batch_size).collect()
+        } else {
+            old.filter(|task| !task.observed.is_ready()).take(batch_size).collect()
+        }
     }
 
     /// Whether a task is a surge task: an extra replica that exists only during a rolling update.
@@ -308,8 +350,7 @@ impl<'a> Update<'a> {
     }
 
     /// Classifies a task for the rolling update.
-    fn slot_status(&self, task: &'a Task) -> SlotStatus<'a> {
-        let needs_node = self.state.is_vacant(task) && !self.state.is_done(task);
+    fn slot_status(&self, task: &Task) -> SlotStatus {
         if task.suspended.is_some() {
             // A checkpoint has suspended the task, so the update waits only until it has stopped.
             return if task.observed.phase == TaskPhase::Stopped {
@@ -319,25 +360,30 @@ impl<'a> Update<'a> {
             };
         }
 
-        if task.desired == DesiredState::Stop && !needs_node {
+        let needs_node = self.state.is_vacant(task) && !self.state.is_done(task);
+        if needs_node {
+            // The deadline applies only if the task was replaced or is a surge task. Other tasks
+            // without a node say nothing about the revision's health.
+            let has_deadline = task.observed.phase == TaskPhase::Stopped || self.is_surge(task);
+            if has_deadline && let Some(failure) = self.deadline_failure(task) {
+                return SlotStatus::Failed(failure);
+            }
             return SlotStatus::Progressing;
         }
 
-        match (needs_node, task.revision == self.workload.revision) {
-            // The task was replaced or is a surge task, and has no node yet. Other tasks without a
-            // node say nothing about the revision's health.
-            (true, _) if task.observed.phase == TaskPhase::Stopped || self.is_surge(task) => {
-                self.deadline_failure(task).map_or(SlotStatus::Progressing, SlotStatus::Failed)
-            }
-            (true, _) => SlotStatus::Progressing,
-            (false, false) if task.migration.is_some() => SlotStatus::Migrating,
-            (false, false) => SlotStatus::Old { task, ready: task.observed.is_ready() },
-            (false, true) => self.new_task_status(task),
+        if task.desired == DesiredState::Stop {
+            SlotStatus::Progressing
+        } else if task.revision == self.workload.revision {
+            self.new_task_status(task)
+        } else if task.migration.is_some() {
+            SlotStatus::Migrating
+        } else {
+            SlotStatus::Old
         }
     }
 
     /// Evaluates the health of a task of the new revision.
-    fn new_task_status(&self, task: &Task) -> SlotStatus<'a> {
+    fn new_task_status(&self, task: &Task) -> SlotStatus {
         let Some(rollout) = self.workload.rollout else { return status_without_rollout(task) };
         let TaskStatus { phase, last_transition_ms, message, last_exit, .. } = &task.observed;
         let min_ready = self.policy().min_ready;
@@ -424,7 +470,7 @@ fn crash_since(task: &Task, since_ms: u64) -> Option<String> {
 
 /// Returns the update status of a task of the current revision if the workload has no [`Rollout`]
 /// record, in which case readiness is ignored and running is enough.
-fn status_without_rollout(task: &Task) -> SlotStatus<'static> {
+fn status_without_rollout(task: &Task) -> SlotStatus {
     match task.observed.phase {
         TaskPhase::Running | TaskPhase::Exited => SlotStatus::Steady,
         TaskPhase::Pending

@@ -90,8 +90,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
     fn plan_idle_migration(&mut self, group: &VolumeGroup<'a>) -> bool {
         let id = group.first().id.clone();
         let reason = format!("migrating the volume off {}", group.first().node);
-        if !self.target(group).is_some_and(|node| group.may_move_to(node)) {
-            let Some(node) = self.choose(group, |node| group.may_move_to(node)) else {
+        if !self.replica_node(group).is_some_and(|node| group.may_move_to(node)) {
+            let Some(node) = self.reserve_best_node(group, |node| group.may_move_to(node)) else {
                 return false;
             };
             self.push(group, Op::StartReplication { id, node }, reason);
@@ -105,21 +105,18 @@ impl<'a> ReplicaPlanner<'a, '_> {
     /// missing or lags too far behind.
     fn plan_required_replica(&mut self, group: &VolumeGroup<'a>) {
         let id = group.first().id.clone();
-        let replica_node = self.target(group);
-        let keepable = replica_node.filter(|node| self.may_keep_replica(group, node));
+        let replica_node = self.replica_node(group);
+        let can_stay = replica_node.is_some_and(|node| self.may_keep_replica(group, node));
+        let is_well_placed = can_stay && replica_node.is_some_and(|node| group.suits_task(node));
 
-        // Look for another node unless the replica can stay and its task could start there
-        // (`suits`). A replica that can stay moves only to a node that suits the task. Without one,
-        // any node is better than none.
-        if !keepable.is_some_and(|node| group.suits(node))
-            && let Some(node) = self.choose(group, |node| {
-                node.is_schedulable()
-                    && group.fits(node)
-                    && (keepable.is_none() || group.suits(node))
-            })
-        {
+        // A replica that can stay moves only to a node where its task could start. Otherwise any
+        // node is better than none.
+        let is_eligible = |node: &Node| {
+            node.is_schedulable() && group.fits(node) && (!can_stay || group.suits_task(node))
+        };
+        if !is_well_placed && let Some(node) = self.reserve_best_node(group, is_eligible) {
             let reason = match replica_node {
-                Some(old) if keepable.is_some() => {
+                Some(old) if can_stay => {
                     format!("the task couldn't start on {}", old.name)
                 }
                 Some(old) => format!("{} is lost, draining or low on disk space", old.name),
@@ -146,7 +143,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
     /// Returns a volume replication problem that is visible in the cluster state: a missing or
     /// lagging replica. Transfer errors are reported by the node agents instead.
     fn problem(&self, group: &VolumeGroup<'a>) -> Option<String> {
-        let Some(target) = self.target(group) else {
+        let Some(target) = self.replica_node(group) else {
             return Some("no other schedulable node has enough disk space for a replica".into());
         };
 
@@ -165,14 +162,14 @@ impl<'a> ReplicaPlanner<'a, '_> {
         self.plan.push_for(&group.first().id.task, op, reason);
     }
 
-    fn target(&self, group: &VolumeGroup<'a>) -> Option<&'a Node> {
+    fn replica_node(&self, group: &VolumeGroup<'a>) -> Option<&'a Node> {
         self.state.node(group.replica_node()?)
     }
 
     /// Chooses the node for a volume replica. Prefers nodes that could run the volume's task, then
     /// those with a partial replica or a base, then those with the fewest volume replicas.
     /// Reserves the disk space there.
-    fn choose(
+    fn reserve_best_node(
         &mut self,
         group: &VolumeGroup<'a>,
         is_eligible: impl Fn(&Node) -> bool,
@@ -190,7 +187,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
             .min_by_key(|node| {
                 let has_copy = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
                 let replica_count = counts.get(&node.name).copied().unwrap_or(0);
-                (!group.suits(node), !has_copy, replica_count, &node.name)
+                (!group.suits_task(node), !has_copy, replica_count, &node.name)
             })?;
         *counts.entry(&best.name).or_default() += group.volumes().count();
         self.snapshot.reserve_disk(&best.name, group.bytes_needed_on(&best.name));

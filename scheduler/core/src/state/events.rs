@@ -116,21 +116,23 @@ impl EventLog {
         let position = self.kept.get_max().map_or(0, |(last, _)| last + 1);
         let object_bucket = RetentionBucket::new(&event.object, &event);
         let groups = groups_of(&event);
+
         // A repeated event replaces its last occurrence, and inherits the count. `first_ms` is set
         // only on an event that has repeated.
-        if let Some(earlier) =
-            self.repeated_by(&event, &object_bucket).and_then(|at| self.remove(at))
+        if let Some(earlier_position) = self.repeated_by(&event, &object_bucket)
+            && let Some(earlier) = self.remove(earlier_position)
         {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
             event.repeats = earlier.repeats + 1;
         }
 
         self.insert(position, event.into());
+
         // Drop the oldest events beyond the limits of the object, its namespace and its kind.
         let surplus: Vec<_> =
             self.of_object(&object_bucket).rev().skip(EVENTS_PER_OBJECT).collect();
-        for position in surplus {
-            self.remove(position);
+        for old_position in surplus {
+            self.remove(old_position);
         }
         for (group, limit) in &groups {
             self.trim(group, *limit);

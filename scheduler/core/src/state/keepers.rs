@@ -78,51 +78,58 @@ impl KeeperIndex {
         tables: &StateTables,
         name: &NodeName,
     ) -> BTreeSet<NodeName> {
-        // A ready node can only displace a lower-ranked keeper. A keeper that is no longer ready
-        // leaves a gap, which takes ranking all nodes again.
-        let ready = tables.nodes.get(name).is_some_and(Node::is_ready);
-        let mut affected = BTreeSet::new();
-        for (reference, old_keepers) in &self.images.clone() {
-            let Some(image) = tables.images.get(reference) else { continue };
-            let mut keepers = old_keepers.clone();
-            match ready {
-                true => insert_ranked(&mut keepers, IMAGE_COPIES, name, |node| {
-                    weight(&image.digest, node)
-                }),
-                false if keepers.contains(name) => keepers = image_keepers(&tables.nodes, image),
-                false => {}
-            }
-
-            let dropped = old_keepers.iter().filter(|node| !keepers.contains(node));
-            affected.extend(
-                dropped.chain(keepers.iter().filter(|node| !old_keepers.contains(node))).cloned(),
-            );
-            if keepers != *old_keepers {
-                self.images.insert(reference.clone(), keepers);
-            }
-        }
-
-        for (reference, old_keepers) in &self.checkpoints.clone() {
-            let Some(checkpoint) = tables.checkpoints.get(reference) else { continue };
-            let mut keepers = old_keepers.clone();
-            match ready {
-                true if is_shared(checkpoint) => {
-                    insert_ranked(&mut keepers, CHECKPOINT_COPIES, name, |node| {
-                        rank(checkpoint, node)
-                    });
-                }
-                false if keepers.contains(name) => {
-                    keepers = checkpoint_keepers(&tables.nodes, checkpoint)
-                }
-                true | false => {}
-            }
-
-            if keepers != *old_keepers {
-                self.checkpoints.insert(reference.clone(), keepers);
-            }
-        }
-
+        let is_ready = tables.nodes.get(name).is_some_and(Node::is_ready);
+        let affected = self.rerank_images(tables, name, is_ready);
+        self.rerank_checkpoints(tables, name, is_ready);
         affected
+    }
+
+    /// Updates the keepers of all images for one node. Returns the nodes that have gained or lost
+    /// an image.
+    fn rerank_images(
+        &mut self,
+        tables: &StateTables,
+        name: &NodeName,
+        is_ready: bool,
+    ) -> BTreeSet<NodeName> {
+        let mut affected = BTreeSet::new();
+        for (reference, old) in &self.images.clone() {
+            let Some(image) = tables.images.get(reference) else { continue };
+
+            // A ready node can only displace a lower-ranked keeper. A keeper that is no longer
+            // ready leaves a gap, which takes ranking all nodes again.
+            let mut new = old.clone();
+            if is_ready {
+                insert_ranked(&mut new, IMAGE_COPIES, name, |node| weight(&image.digest, node));
+            } else if old.contains(name) {
+                new = image_keepers(&tables.nodes, image);
+            }
+
+            if new != *old {
+                affected.extend(old.iter().filter(|node| !new.contains(node)).cloned());
+                affected.extend(new.iter().filter(|node| !old.contains(node)).cloned());
+                self.images.insert(reference.clone(), new);
+            }
+        }
+        affected
+    }
+
+    /// Updates the keepers of all checkpoints for one node, in the same way as those of images.
+    fn rerank_checkpoints(&mut self, tables: &StateTables, name: &NodeName, is_ready: bool) {
+        for (checkpoint_name, old) in &self.checkpoints.clone() {
+            let Some(checkpoint) = tables.checkpoints.get(checkpoint_name) else { continue };
+
+            let mut new = old.clone();
+            if is_ready && is_shared(checkpoint) {
+                insert_ranked(&mut new, CHECKPOINT_COPIES, name, |node| rank(checkpoint, node));
+            } else if !is_ready && old.contains(name) {
+                new = checkpoint_keepers(&tables.nodes, checkpoint);
+            }
+
+            if new != *old {
+                self.checkpoints.insert(checkpoint_name.clone(), new);
+            }
+        }
     }
 }
 

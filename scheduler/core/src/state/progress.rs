@@ -123,11 +123,12 @@ impl ReconcileIndex {
 
         // Only a real change is written, because any write copies the tree nodes that a clone
         // shares.
-        match (settled, self.unsettled.contains(name)) {
-            (true, true) => self.unsettled.remove(name),
-            (false, false) => self.unsettled.insert(name.clone()),
-            (true, false) | (false, true) => None,
-        };
+        let was_settled = !self.unsettled.contains(name);
+        if settled && !was_settled {
+            self.unsettled.remove(name);
+        } else if !settled && was_settled {
+            self.unsettled.insert(name.clone());
+        }
     }
 }
 

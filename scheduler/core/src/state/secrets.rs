@@ -202,6 +202,8 @@ impl State {
         }
 
         *old = new;
+
+        // The tasks' nodes need the new pins in their assignments.
         let tasks: Vec<Task> = self.tasks_of(name).cloned().collect();
         for task in tasks.iter() {
             self.affect_task(task);

@@ -171,17 +171,20 @@ impl State {
         // Only the revision's template keeps pins. A spec restored from a checkpoint arrives with
         // them, but they must not carry over to later revisions.
         workload.spec.template = workload.spec.template.without_pins();
+
         // Update the indexes that are derived from the spec.
         let old = self.tables.workloads.get(&name).map(Arc::as_ref);
         self.claims.update(&name, old, Some(&workload));
-        old.inspect(|old| hosts::remove(&mut self.hosts, old));
+        if let Some(old) = old {
+            hosts::remove(&mut self.hosts, old);
+        }
         hosts::add(&mut self.hosts, &workload);
 
         // Store the workload, and mark the nodes whose assignments depend on what has changed.
         let settings = Arc::new(workload.settings());
         let replication = workload.spec.template.replication();
-        let old = self.tables.workloads.insert(name.clone(), workload.into());
-        if old.as_ref().and_then(|old| old.spec.template.replication()) != replication {
+        let replaced = self.tables.workloads.insert(name.clone(), workload.into());
+        if replaced.as_ref().and_then(|old| old.spec.template.replication()) != replication {
             self.affect_volume_nodes(&name);
         }
 
@@ -230,37 +233,34 @@ impl State {
         revision: u64,
         to: &Template,
     ) {
-        let Some(updated) =
-            self.template(name, revision).map(|current| current.updated_in_place(to))
-        else {
-            return;
-        };
+        let Some(current) = self.template(name, revision) else { return };
+        let updated = current.updated_in_place(to);
 
         let tasks: Vec<Task> =
             self.tasks_of(name).filter(|task| task.revision == revision).cloned().collect();
         let migrations =
             self.migrations().values().filter(|migration| migration.task.workload == *name);
         let migrations: Vec<Migration> = migrations.cloned().collect();
+
         // What tasks and migrations reserve on a node is computed from the template. It is
         // therefore subtracted under the old template, and added again under the new one.
-        for task in tasks.iter() {
+        for task in &tasks {
             self.usage.drop_task(&self.tables, task);
         }
-
-        for migration in migrations.iter() {
+        for migration in &migrations {
             self.usage.drop_migration(&self.tables, migration);
         }
 
         self.keep_template(name, revision, updated.into());
-        for task in tasks.iter() {
+
+        for task in &tasks {
             self.usage.count_task(&self.tables, task);
         }
-
-        for migration in migrations.iter() {
+        for migration in &migrations {
             self.usage.count_migration(&self.tables, migration);
         }
 
-        for task in tasks.iter() {
+        for task in &tasks {
             self.affect_task(task);
         }
     }
@@ -309,58 +309,30 @@ impl State {
 
     /// Creates or updates a task.
     pub(crate) fn put_task(&mut self, mut task: Task) {
+        let stored = self.tables.tasks.get(&task.id).cloned();
+        let old = stored.as_deref();
         self.share_names(&mut task);
+        self.set_derived_fields(&mut task, old);
+        self.reindex_task(old, &task);
 
-        let old = self.tables.tasks.get(&task.id).cloned();
-        // Set the fields that follow from the task's previous state. A user's pause ends with the
-        // processes that it has paused.
-        task.paused &= old.as_ref().is_some_and(|old| task.keeps_pause_of(old));
-        // `stop_index` is the log index at which the task was first told to stop, or zero.
-        task.stop_index = match task.desired {
-            DesiredState::Stop if task.stop_index == 0 => self.tables.applied,
-            DesiredState::Stop => task.stop_index,
-            DesiredState::Run => 0,
-        };
-
-        let unchanged_since_ms = old
-            .as_ref()
-            .filter(|old| !is_transition(old, &task))
-            .map(|old| old.observed.last_transition_ms);
-        task.observed.last_transition_ms = unchanged_since_ms.unwrap_or(self.tables.clock_ms);
-
-        let is_same_assignment =
-            old.as_ref().is_some_and(|old| assignment_fields(old) == assignment_fields(&task));
-        // Replace the old task's share of each index with the new one's.
-        if let Some(old) = &old {
-            self.usage.drop_task(&self.tables, old);
-            self.progress.drop_task(&self.tables, old);
-            if old.floating_ip != task.floating_ip {
-                self.release_floating_ip(old);
-            }
+        if let Some(old) = old
+            && old.floating_ip != task.floating_ip
+        {
+            self.release_floating_ip(old);
         }
 
-        let old_devices = old.as_ref().map(|old| old.devices).unwrap_or_default();
-        self.usage.devices.update(&task.id, old_devices, task.devices);
-        self.usage.count_task(&self.tables, &task);
-        self.progress.count_task(&self.tables, &task);
-
         // A status change that only confirms the assignment doesn't affect any node.
-        if !is_same_assignment {
-            for old in old.iter() {
+        if old.is_none_or(|old| assignment_fields(old) != assignment_fields(&task)) {
+            if let Some(old) = old {
                 self.affect_task(old);
             }
             self.affect_task(&task);
         }
 
         let id = task.id.clone();
-        if task.restore.is_some() {
-            self.restoring.insert(id.clone())
-        } else {
-            self.restoring.remove(&id)
-        };
-
         let is_new_revision = old.is_some_and(|old| old.revision != task.revision);
         self.tables.tasks.insert(id.clone(), task.into());
+
         // The task may have been the last user of its old revision's template and images.
         if is_new_revision {
             self.prune_templates(&id.workload);
@@ -368,6 +340,44 @@ impl State {
         }
 
         self.changes.push(Change::Task(id));
+    }
+
+    /// Sets the fields of a task that follow from how it differs from its previous record.
+    fn set_derived_fields(&self, task: &mut Task, old: Option<&Task>) {
+        // A user's pause ends with the processes that it has paused.
+        let keeps_pause = old.is_some_and(|old| task.keeps_pause_of(old));
+        task.paused &= keeps_pause;
+
+        // `stop_index` is the log index at which the task was first told to stop, or zero.
+        task.stop_index = match task.desired {
+            DesiredState::Stop if task.stop_index == 0 => self.tables.applied,
+            DesiredState::Stop => task.stop_index,
+            DesiredState::Run => 0,
+        };
+
+        task.observed.last_transition_ms = match old {
+            Some(old) if !is_transition(old, task) => old.observed.last_transition_ms,
+            Some(_) | None => self.tables.clock_ms,
+        };
+    }
+
+    /// Replaces the old record's share of each index with the new one's.
+    fn reindex_task(&mut self, old: Option<&Task>, new: &Task) {
+        if let Some(old) = old {
+            self.usage.drop_task(&self.tables, old);
+            self.progress.drop_task(&self.tables, old);
+        }
+
+        let old_devices = old.map(|old| old.devices).unwrap_or_default();
+        self.usage.devices.update(&new.id, old_devices, new.devices);
+        self.usage.count_task(&self.tables, new);
+        self.progress.count_task(&self.tables, new);
+
+        if new.restore.is_some() {
+            self.restoring.insert(new.id.clone());
+        } else {
+            self.restoring.remove(&new.id);
+        }
     }
 
     /// Replaces the names that a task has from a command by equal ones from the tables, so that a

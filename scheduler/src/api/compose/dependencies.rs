@@ -1,7 +1,7 @@
 //! Waits for the conditions of `depends_on`.
 
 use dray_api::Object as _;
-use dray_api::wait::{READY, STABILIZING, Verdict, release};
+use dray_api::wait::{READY, STABILIZING, Verdict, judge_revision};
 use dray_compose::DependencyCondition;
 use dray_model::{TaskPhase, namespace};
 use dray_proto::status::{Reason, with_message};
@@ -33,26 +33,24 @@ impl Deployment {
             else {
                 continue;
             };
-            let Err(status) = self.wait_for(dependency, need.condition).await else { continue };
 
-            let why = status.message();
-            // An optional dependency may fail. Any other error, such as a lost leader, ends the
-            // deployment even so.
-            let is_dependency_at_fault = matches!(
-                Reason::of(&status),
-                Some(Reason::ConditionFailed | Reason::WaitTimeout | Reason::NotFound)
-            );
-            if need.required || !is_dependency_at_fault {
-                let message = format!(
-                    "workload/{name} and the remaining workloads were not applied: failed waiting \
-                     for dependency {awaited}: {why}"
+            if let Err(status) = self.wait_for(dependency, need.condition).await {
+                let why = status.message();
+                // An optional dependency may fail. Any other error, such as a lost leader, ends the
+                // deployment even so.
+                if need.required || !is_dependency_at_fault(&status) {
+                    let message = format!(
+                        "workload/{name} and the remaining workloads were not applied: failed \
+                         waiting for dependency {awaited}: {why}"
+                    );
+                    return Err(with_message(&status, message));
+                }
+
+                let warning = format!(
+                    "starting workload/{name} although an optional dependency failed: {why}"
                 );
-                return Err(with_message(&status, message));
+                self.out.report(Message::Warning(warning)).await?;
             }
-
-            let warning =
-                format!("starting workload/{name} although an optional dependency failed: {why}");
-            self.out.report(Message::Warning(warning)).await?;
         }
 
         Ok(())
@@ -76,15 +74,14 @@ impl Deployment {
             let is_met = (is_current && ready.reason == STABILIZING)
                 || (condition == DependencyCondition::Started
                     && has_started(&self.api.stale_snapshot(), workload, revision));
-            let verdict =
-                if is_met { Verdict::Met(String::new()) } else { release(workload, revision) };
+            if is_met {
+                return Verdict::Met(String::new());
+            }
 
-            // Tell the client what is being waited for, whenever that changes.
-            if let Verdict::Pending(why) = &verdict
-                && std::mem::replace(&mut *last_reported.lock(), why.clone()) != *why
-            {
-                let message = Some(Message::Waiting(format!("workload/{name}: {why}")));
-                self.out.send_unless_full(wire::ApplyResponse { message });
+            // Otherwise, wait as for any rollout of this revision.
+            let verdict = judge_revision(workload, revision);
+            if let Verdict::Pending(why) = &verdict {
+                self.report_if_changed(name, why, &mut last_reported.lock());
             }
             verdict
         };
@@ -92,6 +89,23 @@ impl Deployment {
         self.api.wait::<wire::Workload>(name, READY, duration(self.timeout), judge).await?;
         Ok(())
     }
+
+    /// Tells the client why a workload is being waited for, unless it has just been told the same.
+    fn report_if_changed(&self, name: &str, why: &str, last_reported: &mut String) {
+        if last_reported.as_str() != why {
+            *last_reported = why.to_owned();
+            let message = Some(Message::Waiting(format!("workload/{name}: {why}")));
+            self.out.send_unless_full(wire::ApplyResponse { message });
+        }
+    }
+}
+
+/// Whether a wait has failed because of the awaited workload.
+fn is_dependency_at_fault(status: &Status) -> bool {
+    matches!(
+        Reason::of(status),
+        Some(Reason::ConditionFailed | Reason::WaitTimeout | Reason::NotFound)
+    )
 }
 
 /// Whether as many tasks as the workload wants have started at `revision`, even if they aren't

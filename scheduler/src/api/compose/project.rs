@@ -15,8 +15,11 @@ use dray_scheduler_core::{Change, State};
 use tonic::Status;
 
 use super::request::violation;
-use crate::api::apply::{Item, Origin};
+use crate::api::apply::{Item, Origin, validate_documents};
 use crate::api::error::{check_violations, invalid};
+
+/// The field path that stands for a manifest itself.
+const WHOLE_MANIFEST: &str = "";
 
 /// A Compose project that is valid, and takes over no object of somebody else.
 pub(super) struct CheckedProject {
@@ -44,25 +47,25 @@ impl CheckedProject {
         is_dry_run: bool,
     ) -> Result<CheckedProject, Status> {
         let (mut definitions, origins): (Vec<_>, Vec<_>) =
-            definitions(&converted, documents, state)?.into_iter().unzip();
+            collect_definitions(&converted, documents, state)?.into_iter().unzip();
         pin_built_images(&converted, &mut definitions, state, is_dry_run)?;
 
-        let mut project =
-            CheckedProject { converted, items: Vec::new(), origins, orphans: Vec::new() };
-        project.items =
-            Origin::Messages.check(definitions, None).map_err(|error| project.locate(error, 0))?;
-        check_violations(
-            [project.foreign_objects(state), project.missing_externals(state)].concat(),
-        )?;
+        let mut items = validate_documents(definitions, &Origin::Messages)
+            .map_err(|error| locate_error(error, &origins))?;
 
         // The generated namespace must not replace one that somebody creates in the meantime.
-        for (item, origin) in project.items.iter_mut().zip(&project.origins) {
+        for (item, origin) in items.iter_mut().zip(&origins) {
             if matches!(origin, ItemOrigin::Generated(manifest) if manifest.kind() == "Namespace") {
                 item.require_absent();
             }
         }
 
-        project.orphans = project.find_orphans(state);
+        let orphans = find_orphans(&converted, &items, state);
+        let project = CheckedProject { converted, items, origins, orphans };
+
+        let mut violations = project.foreign_objects(state);
+        violations.extend(project.missing_externals(state));
+        check_violations(violations)?;
         Ok(project)
     }
 
@@ -85,27 +88,8 @@ impl CheckedProject {
 
     /// Rewrites an error about the items from position `first` on, so that it names the lines of
     /// the Compose files.
-    pub(super) fn locate(&self, status: Status, first: usize) -> Status {
-        let locate = |found: &Violation| {
-            let (i, field) = manifest::split_field(&found.field)?;
-            Some(match self.origins.get(first + i)? {
-                ItemOrigin::Generated(manifest) => {
-                    violation(manifest.origin(field), &found.problem)
-                }
-                ItemOrigin::Document(i) => Violation {
-                    field: format!("documents[{i}].{field}"),
-                    problem: found.problem.clone(),
-                },
-            })
-        };
-
-        let violations: Vec<Violation> = violations(&status).iter().filter_map(locate).collect();
-        match Reason::of(&status) {
-            Some(reason) if !violations.is_empty() => {
-                reason.with_violations(&ValidationError { violations })
-            }
-            _ => status,
-        }
+    pub(super) fn locate_error(&self, status: Status, first: usize) -> Status {
+        locate_error(status, &self.origins[first..])
     }
 
     /// Finds the workloads, secrets and configs that exist, but that the project didn't create.
@@ -127,7 +111,7 @@ impl CheckedProject {
                     "{object} already exists and does not belong to this project; choose another \
                      project name"
                 );
-                violations.push(violation(manifest.origin(""), &problem));
+                violations.push(violation(manifest.origin(WHOLE_MANIFEST), &problem));
             }
         }
 
@@ -156,34 +140,63 @@ impl CheckedProject {
                      {name}; run {first_step}`clusterctl -n {project} {kind} create {name} \
                      --from-stdin KEY`"
                 );
-                violations.push(violation(external.origin(""), &problem));
+                violations.push(violation(external.origin(WHOLE_MANIFEST), &problem));
             }
         }
 
         violations
     }
 
-    fn find_orphans(&self, state: &State) -> Vec<WorkloadName> {
-        let mut orphans = Vec::new();
-        for workload in state.workloads_in(&self.converted.name) {
-            let is_wanted = self.workloads().any(|wanted| wanted.name == workload.name)
-                || self.converted.inactive.contains(&namespace::short(workload.name.as_str()));
-            if self.owns(workload) && !workload.deleting && !is_wanted {
-                orphans.push(workload.name.clone());
-            }
-        }
-
-        orphans
-    }
-
     pub(super) fn owns(&self, workload: &Workload) -> bool {
-        workload.labels.get(PROJECT_LABEL) == Some(&self.converted.name)
+        belongs_to(workload, &self.converted)
     }
+}
+
+/// Rewrites an error about a list of items, so that it names the lines of the Compose files, or the
+/// request's documents. `origins` has the origin of each item in that list.
+fn locate_error(status: Status, origins: &[ItemOrigin]) -> Status {
+    let locate = |found: &Violation| {
+        let (item_position, field) = manifest::split_field(&found.field)?;
+        Some(match origins.get(item_position)? {
+            ItemOrigin::Generated(manifest) => violation(manifest.origin(field), &found.problem),
+            ItemOrigin::Document(position) => Violation {
+                field: format!("documents[{position}].{field}"),
+                problem: found.problem.clone(),
+            },
+        })
+    };
+
+    let located: Vec<Violation> = violations(&status).iter().filter_map(locate).collect();
+    match Reason::of(&status) {
+        Some(reason) if !located.is_empty() => {
+            reason.with_violations(&ValidationError { violations: located })
+        }
+        _ => status,
+    }
+}
+
+/// Finds the project's workloads that are no longer in its files.
+fn find_orphans(project: &Project, items: &[Item], state: &State) -> Vec<WorkloadName> {
+    let mut orphans = Vec::new();
+    for workload in state.workloads_in(&project.name) {
+        let is_wanted =
+            items.iter().filter_map(Item::workload).any(|wanted| wanted.name == workload.name)
+                || project.inactive.contains(&namespace::short(workload.name.as_str()));
+        if belongs_to(workload, project) && !workload.deleting && !is_wanted {
+            orphans.push(workload.name.clone());
+        }
+    }
+
+    orphans
+}
+
+fn belongs_to(workload: &Workload, project: &Project) -> bool {
+    workload.labels.get(PROJECT_LABEL) == Some(&project.name)
 }
 
 /// Returns all objects to apply, with the workloads last. The project's namespace is among them
 /// only if nothing else defines it, so that it never replaces one.
-fn definitions(
+fn collect_definitions(
     project: &Project,
     documents: Vec<wire::Document>,
     state: &State,
@@ -236,7 +249,9 @@ fn parse(generated: &Manifest) -> Result<Definition, Vec<Violation>> {
             .iter()
             .map(|one| violation(generated.origin(&one.field), &one.text))
             .collect()),
-        None => Err(vec![violation(generated.origin(""), "failed to generate a manifest")]),
+        None => {
+            Err(vec![violation(generated.origin(WHOLE_MANIFEST), "failed to generate a manifest")])
+        }
     }
 }
 

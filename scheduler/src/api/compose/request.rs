@@ -52,26 +52,27 @@ fn bundle(request: wire::ApplyComposeRequest) -> Result<Bundle, Status> {
         }
     }
 
-    let directory = path(&request.directory, "/", "directory")?;
+    let directory = path_or(&request.directory, "/", "directory")?;
     if !directory.is_absolute() {
         return Err(invalid("directory", "must be an absolute path"));
     }
 
     let mut files = Vec::new();
     for (i, file) in request.files.into_iter().enumerate() {
-        files.push((path(&file.path, "compose.yaml", &format!("files[{i}].path"))?, file.text));
+        let path = path_or(&file.path, "compose.yaml", &format!("files[{i}].path"))?;
+        files.push((path, file.text));
     }
 
     let mut attachments = BTreeMap::new();
     for (i, written) in request.attachments.into_iter().enumerate() {
         let field = format!("attachments[{i}]");
-        let path = path(&written.path, "", &format!("{field}.path"))?;
+        let path = required_path(&written.path, &format!("{field}.path"))?;
         if attachments.insert(path, attachment(written, &field)?).is_some() {
             return Err(invalid(&format!("{field}.path"), "is attached twice"));
         }
     }
 
-    let env_files = request.env_files.iter().map(|file| path(file, "", "env_files"));
+    let env_files = request.env_files.iter().map(|file| required_path(file, "env_files"));
     let options = ComposeOptions {
         name: Some(request.project).filter(|name| !name.is_empty()),
         profiles: request.profiles,
@@ -81,9 +82,12 @@ fn bundle(request: wire::ApplyComposeRequest) -> Result<Bundle, Status> {
     Ok(Bundle { files, options, directory, attachments })
 }
 
-/// Reads a path that is `default` if it is empty. Without a default, it is required.
-fn path(text: &str, default: &str, field: &str) -> Result<PathBuf, Status> {
-    let text = if text.is_empty() { default } else { text };
+/// Reads a path that is `default` if it is empty.
+fn path_or(text: &str, default: &str, field: &str) -> Result<PathBuf, Status> {
+    required_path(if text.is_empty() { default } else { text }, field)
+}
+
+fn required_path(text: &str, field: &str) -> Result<PathBuf, Status> {
     if !(1..=PATH_BYTES_MAX).contains(&text.len()) {
         return Err(invalid(field, format!("must have from 1 to {PATH_BYTES_MAX} bytes")));
     }

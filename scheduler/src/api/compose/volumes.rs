@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dray_api::manifest::CheckedWorkload;
 use dray_model::spec::WorkloadSpec;
 use dray_model::{NodeName, TaskId, Volume, VolumeId, WorkloadName};
 use dray_proto::status::{Reason, with_message};
@@ -57,9 +58,10 @@ impl VolumePlan {
     /// that will be created empty.
     pub(super) fn new(project: &CheckedProject, state: &State) -> Result<VolumePlan, Status> {
         let project_name = project.converted.name.as_str();
-        let (workloads, documents): (Vec<_>, Vec<_>) =
+        // The workloads from the Compose files, and those among the request's other documents.
+        let (services, documents): (Vec<_>, Vec<_>) =
             project.workloads().partition(|workload| project.generates(&workload.name));
-        let wanted: Vec<_> = workloads.iter().map(|one| mounts(&one.name, &one.spec)).collect();
+        let wanted: Vec<_> = services.iter().map(|one| mounts(&one.name, &one.spec)).collect();
 
         let mut others: Vec<_> = documents.iter().map(|one| mounts(&one.name, &one.spec)).collect();
         for foreign in state.workloads_in(project_name).filter(|one| !project.owns(one)) {
@@ -84,20 +86,7 @@ impl VolumePlan {
             ));
         }
 
-        for workload in workloads.iter().filter(|workload| workload.spec.replicas > 0) {
-            for mount in workload.spec.template.volumes() {
-                let task = TaskId { workload: workload.name.clone(), slot: 0 };
-                let id = VolumeId { task, name: mount.name.clone() };
-                if state.volume(&id).is_none() && handovers.iter().all(|handover| handover.to != id)
-                {
-                    notes.push(format!(
-                        "volume/{id} will be created empty (size {}); existing Docker volume data \
-                         is not imported",
-                        mount.size
-                    ));
-                }
-            }
-        }
+        notes.extend(new_volume_notes(&services, &handovers, state));
 
         Ok(VolumePlan { handovers, involved, notes })
     }
@@ -130,6 +119,31 @@ impl VolumePlan {
         }
         objects
     }
+}
+
+/// Returns a note for each volume that a service mounts, and that neither exists nor is reassigned
+/// to it. Only the first replica's volumes are mentioned.
+fn new_volume_notes(
+    services: &[&CheckedWorkload],
+    handovers: &[VolumeHandover],
+    state: &State,
+) -> Vec<String> {
+    let mut notes = Vec::new();
+    for workload in services.iter().filter(|workload| workload.spec.replicas > 0) {
+        for mount in workload.spec.template.volumes() {
+            let task = TaskId { workload: workload.name.clone(), slot: 0 };
+            let id = VolumeId { task, name: mount.name.clone() };
+            let is_reassigned = handovers.iter().any(|handover| handover.to == id);
+            if state.volume(&id).is_none() && !is_reassigned {
+                notes.push(format!(
+                    "volume/{id} will be created empty (size {}); existing Docker volume data is \
+                     not imported",
+                    mount.size
+                ));
+            }
+        }
+    }
+    notes
 }
 
 fn mounts<'a>(name: &WorkloadName, spec: &'a WorkloadSpec) -> Mounts<'a> {
@@ -182,18 +196,27 @@ fn plan_handovers(
             ));
         }
 
-        // All volumes of a task must be on one node. Prefer the node where the receiving task has a
-        // volume, then the one that an earlier handover has chosen, and otherwise stay.
-        let target_volume =
-            existing.iter().find(|other| other.id.task == to.task && !other.id.is_detached());
-        let earlier_handover = handovers.iter().find(|other| other.to.task == to.task);
-        let node =
-            target_volume.map(|other| &other.node).or(earlier_handover.map(|other| &other.node));
-        let node = node.unwrap_or(&volume.node).clone();
+        // All volumes of a task must be on one node. The first one stays where it is.
+        let node = node_of_task(&to.task, existing, &handovers).unwrap_or(&volume.node).clone();
         handovers.push(VolumeHandover { from: from.clone(), to, node });
     }
 
     Ok(handovers)
+}
+
+/// Returns the node where `task` has a volume, or else the one that an earlier handover has chosen
+/// for it.
+fn node_of_task<'a>(
+    task: &TaskId,
+    existing: &[&'a Volume],
+    handovers: &'a [VolumeHandover],
+) -> Option<&'a NodeName> {
+    for &volume in existing {
+        if volume.id.task == *task && !volume.id.is_detached() {
+            return Some(&volume.node);
+        }
+    }
+    handovers.iter().find(|earlier| earlier.to.task == *task).map(|earlier| &earlier.node)
 }
 
 impl Deployment {
@@ -203,21 +226,10 @@ impl Deployment {
         let plan = self.replan().await?;
 
         for (name, etag) in &plan.involved {
-            let delete = Op::DeleteWorkload { name: name.clone(), volumes: false };
-            let delete = if_match(Change::Workload(name.clone()), etag, delete);
-            match self.api.write(delete, WriteOptions::default()).await {
-                // The workload may have been stopping already, and be gone now.
-                Err(status) if Reason::of(&status) != Some(Reason::NotFound) => return Err(status),
-                Ok(_) | Err(_) => {}
-            }
+            self.delete_keeping_volumes(name, etag).await?;
         }
-
         for name in plan.involved.keys() {
-            self.out.report(Message::Waiting(format!("workload/{name}: stopping"))).await?;
-            let timeout = duration(self.timeout);
-            self.api
-                .wait::<wire::Workload>(name.as_str(), "Deleted", timeout, |_, found| found.into())
-                .await?;
+            self.wait_until_deleted(name).await?;
         }
 
         for handover in &plan.handovers {
@@ -235,11 +247,31 @@ impl Deployment {
         Ok(())
     }
 
+    async fn delete_keeping_volumes(&self, name: &WorkloadName, etag: &str) -> Result<(), Status> {
+        let delete = Op::DeleteWorkload { name: name.clone(), volumes: false };
+        let delete = if_match(Change::Workload(name.clone()), etag, delete);
+        match self.api.write(delete, WriteOptions::default()).await {
+            Ok(_) => Ok(()),
+            // The workload may have been stopping already, and be gone now.
+            Err(status) if Reason::of(&status) == Some(Reason::NotFound) => Ok(()),
+            Err(status) => Err(status),
+        }
+    }
+
+    async fn wait_until_deleted(&self, name: &WorkloadName) -> Result<(), Status> {
+        self.out.report(Message::Waiting(format!("workload/{name}: stopping"))).await?;
+        let timeout = duration(self.timeout);
+        self.api
+            .wait::<wire::Workload>(name.as_str(), "Deleted", timeout, |_, found| found.into())
+            .await?;
+        Ok(())
+    }
+
     /// Plans again, because another call may have applied the project during the image pulls.
     async fn replan(&self) -> Result<VolumePlan, Status> {
         let state = self.api.snapshot().await?;
         let project = Arc::clone(&self.project);
-        let planning = self.api.compute(u64::MAX, move || {
+        let planning = self.api.compute_on_thread(move || {
             check_violations(project.foreign_objects(&state))?;
             VolumePlan::new(&project, &state)
         });

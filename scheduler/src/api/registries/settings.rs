@@ -48,7 +48,7 @@ fn entry_text(entries: &SecretEntries, key: &str) -> String {
 }
 
 /// Returns `own` with every empty setting filled in from `other`.
-pub(super) fn merged(own: &RegistrySettings, other: &RegistrySettings) -> RegistrySettings {
+pub(super) fn with_fallback(own: &RegistrySettings, other: &RegistrySettings) -> RegistrySettings {
     from_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
 }
 
@@ -61,16 +61,19 @@ pub(super) fn shared_defaults(default: RegistrySettings) -> RegistrySettings {
 
 /// Validates container registry settings. Certificates and keys are validated later, by the node
 /// that contacts the registry.
-pub(super) fn check(registry: &RegistrySettings) -> Result<(), ValidationError> {
+pub(super) fn validate(registry: &RegistrySettings) -> Result<(), ValidationError> {
     let reject = |field, problem| Err(ValidationError::field(field, problem));
     if registry.host == DEFAULT_REGISTRY {
-        let why = "`default` supports only a proxy, CA certificates and keys; specify a registry \
-                   for other settings";
-        return if shared_defaults(registry.clone()) == *registry {
-            Ok(())
-        } else {
-            reject("host", why)
-        };
+        let has_only_shared_settings = shared_defaults(registry.clone()) == *registry;
+        if has_only_shared_settings {
+            return Ok(());
+        }
+
+        return reject(
+            "host",
+            "`default` supports only a proxy, CA certificates and keys; specify a registry for \
+             other settings",
+        );
     }
 
     if !is_host(&registry.host) {
@@ -80,9 +83,13 @@ pub(super) fn check(registry: &RegistrySettings) -> Result<(), ValidationError> 
         );
     }
 
-    if !registry.mirrors.iter().all(|mirror| is_host(&mirrored(mirror, "").0)) {
-        return reject("mirror", "must be HOST, HOST:PORT or HOST/PREFIX, without https://");
+    for mirror in &registry.mirrors {
+        let (host, _prefix) = split_mirror(mirror);
+        if !is_host(&host) {
+            return reject("mirror", "must be HOST, HOST:PORT or HOST/PREFIX, without https://");
+        }
     }
+
     if registry.username.is_empty() != registry.password.is_empty() {
         return reject("password", "login requires both a username and a password");
     }
@@ -92,9 +99,17 @@ pub(super) fn check(registry: &RegistrySettings) -> Result<(), ValidationError> 
 
 /// Returns a registry mirror's host, and the name of repository `name` on that mirror.
 pub(super) fn mirrored(mirror: &str, name: &str) -> (String, String) {
+    match split_mirror(mirror) {
+        (host, Some(prefix)) => (host, format!("{prefix}/{name}")),
+        (host, None) => (host, name.into()),
+    }
+}
+
+/// Splits a mirror, `HOST` or `HOST/PREFIX`, into its host and its prefix.
+fn split_mirror(mirror: &str) -> (String, Option<&str>) {
     match mirror.trim_end_matches('/').split_once('/') {
-        Some((host, prefix)) => (registry_name(host), format!("{prefix}/{name}")),
-        None => (registry_name(mirror), name.into()),
+        Some((host, prefix)) => (registry_name(host), Some(prefix)),
+        None => (registry_name(mirror), None),
     }
 }
 
@@ -129,16 +144,19 @@ mod tests {
             mirrors: vec!["m.example/cache".into(), "n:5000".into()],
             keys_pem: "key".into(),
         };
-        assert!(check(&full).is_ok() && from_entries("a.example", &entries(&full)) == full);
+        assert!(validate(&full).is_ok() && from_entries("a.example", &entries(&full)) == full);
         assert!(
-            check(&RegistrySettings { host: DEFAULT_REGISTRY.into(), ..full.clone() }).is_err()
+            validate(&RegistrySettings { host: DEFAULT_REGISTRY.into(), ..full.clone() }).is_err()
         );
         assert!(
-            check(&RegistrySettings { mirrors: vec!["https://m.example".into()], ..full.clone() })
-                .is_err()
+            validate(&RegistrySettings {
+                mirrors: vec!["https://m.example".into()],
+                ..full.clone()
+            })
+            .is_err()
         );
 
-        let other = merged(&RegistrySettings::default(), &shared_defaults(full.clone()));
+        let other = with_fallback(&RegistrySettings::default(), &shared_defaults(full.clone()));
         assert_eq!(
             entries(&other).into_keys().collect::<Vec<_>>(),
             ["authorities.pem", "keys.pem", "proxy"]

@@ -26,6 +26,13 @@ const LOG_LINES: u64 = 500;
 /// How much of a node's response is read.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
+/// Whether Caddy can load a Caddyfile.
+pub(super) enum Verdict {
+    Accepted,
+    /// With Caddy's explanation.
+    Refused(String),
+}
+
 /// The ingress's ready task.
 pub(super) struct Caddy {
     agent: PeerServiceClient<Channel>,
@@ -42,9 +49,9 @@ impl Caddy {
         })
     }
 
-    /// Runs `caddy validate` in Caddy's container, and returns why it refuses a Caddyfile, if it
-    /// does. `pem` is at `VALIDATED_PEM` meanwhile. An error means that there is no verdict.
-    pub(super) async fn validate(&self, caddyfile: &str, pem: &[u8]) -> Result<Option<String>> {
+    /// Runs `caddy validate` in Caddy's container. `pem` is at `VALIDATED_PEM` meanwhile. An error
+    /// means that there is no verdict.
+    pub(super) async fn validate(&self, caddyfile: &str, pem: &[u8]) -> Result<Verdict> {
         // The script gets `pem` on its standard input, and the Caddyfile as `$0`.
         let script = format!(
             "umask 077; cat >{VALIDATED_PEM}; printf %s \"$0\" | caddy validate --adapter \
@@ -64,23 +71,14 @@ impl Caddy {
             let mut stderr = Vec::new();
             while stderr.len() < RESPONSE_BYTES_MAX {
                 match outputs.message().await?.context("the command has no exit code")?.message {
-                    Some(Output::ExitCode(0)) => return Ok(None),
+                    Some(Output::ExitCode(0)) => return Ok(Verdict::Accepted),
                     Some(Output::ExitCode(_)) => break,
                     Some(Output::Stderr(bytes)) => stderr.extend(bytes),
                     Some(Output::Stdout(_)) | None => {}
                 }
             }
 
-            let stderr = String::from_utf8_lossy(&stderr);
-            match stderr.lines().rev().find_map(|line| line.strip_prefix("Error: ")) {
-                Some(error) => Ok(Some(explain(error))),
-                None => {
-                    bail!(
-                        "`caddy validate` failed: {}",
-                        explain(stderr.lines().last().unwrap_or_default())
-                    )
-                }
-            }
+            parse_refusal(&String::from_utf8_lossy(&stderr)).map(Verdict::Refused)
         };
 
         timeout(CALL_TIMEOUT, run).await?
@@ -129,6 +127,15 @@ impl Caddy {
 
         timeout(CALL_TIMEOUT, read).await?
     }
+}
+
+/// Finds Caddy's reason in the error output of a failed validation. Without one, the command itself
+/// has failed, which says nothing about the Caddyfile.
+fn parse_refusal(stderr: &str) -> Result<String> {
+    let Some(error) = stderr.lines().rev().find_map(|line| line.strip_prefix("Error: ")) else {
+        bail!("`caddy validate` failed: {}", explain(stderr.lines().last().unwrap_or_default()));
+    };
+    Ok(explain(error))
 }
 
 /// Drops the parts of Caddy's error that are about the generated file.

@@ -51,7 +51,12 @@ pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
     let mut names: Vec<_> = alternative_names.chain(common_names).map(str::to_lowercase).collect();
     names.dedup();
 
-    names.iter().all(|name| !name.strip_prefix("*.").unwrap_or(name).contains('*')).then_some(names)
+    if names.iter().any(|name| has_invalid_wildcard(name)) { None } else { Some(names) }
+}
+
+/// Whether a name has a `*` anywhere but as its whole first label.
+fn has_invalid_wildcard(name: &str) -> bool {
+    name.strip_prefix("*.").unwrap_or(name).contains('*')
 }
 
 pub(super) fn describe(der: &[u8]) -> Option<Certificate> {

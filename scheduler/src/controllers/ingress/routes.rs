@@ -16,6 +16,8 @@ const BYTES_MAX: usize = SECRET_BYTES_MAX - (16 << 10);
 const NAMESPACE_BYTES_MAX: usize = 192 << 10;
 /// What one host may take. Its section is validated as one argument of a command.
 const SECTION_BYTES_MAX: usize = 64 << 10;
+/// What a certificate's file counts for besides its content.
+const PEM_OVERHEAD_BYTES: usize = 64;
 
 /// The name and the content of a file with a certificate chain and its key.
 pub(super) type Pem = (String, Vec<u8>);
@@ -29,7 +31,7 @@ pub(super) struct Routes {
 
 impl Routes {
     /// Copies a section from `old`, if it has a usable one.
-    pub(super) fn keep(&mut self, state: &State, old: &Routes, name: &str) {
+    pub(super) fn copy_section(&mut self, state: &State, old: &Routes, name: &str) {
         let Some(text) =
             old.file.0.get(name).filter(|text| caddyfile::has_its_backends(state, text))
         else {
@@ -43,7 +45,12 @@ impl Routes {
     ///
     /// A host's section is named `NAMESPACE/HOST`. Fails if a size limit would be exceeded, or if a
     /// certificate of one namespace would be presented for a host of another.
-    pub(super) fn with(&self, name: &str, text: &str, pem: Option<&Pem>) -> Result<Option<Routes>> {
+    pub(super) fn with_section(
+        &self,
+        name: &str,
+        text: &str,
+        pem: Option<&Pem>,
+    ) -> Result<Option<Routes>> {
         if self.file.0.get(name).is_some_and(|old| old == text) {
             return Ok(None);
         }
@@ -61,34 +68,47 @@ impl Routes {
         // Drop the certificates that no section refers to anymore.
         next.pems.retain(|file, _| next.file.0.values().any(|text| text.contains(file)));
 
-        let bytes = next.file.render().len()
-            + next.pems.values().map(|content| content.len() + 64).sum::<usize>();
+        next.check_size_limits(name)?;
+        next.check_no_foreign_certificate(name)?;
+        Ok(Some(next))
+    }
+
+    /// Checks the size of all routes, and of those in the namespace of the section `name`.
+    fn check_size_limits(&self, name: &str) -> Result<()> {
+        let bytes = self.file.render().len()
+            + self.pems.values().map(|content| content.len() + PEM_OVERHEAD_BYTES).sum::<usize>();
         ensure!(
             bytes <= BYTES_MAX,
             "the ingress is full: its routes and certificates may take {} KiB",
             BYTES_MAX >> 10
         );
 
-        if let Some((owner, _)) =
-            name.split_once('/').filter(|(owner, _)| *owner != namespace::DEFAULT)
+        if let Some((owner, _)) = name.split_once('/')
+            && owner != namespace::DEFAULT
         {
             ensure!(
-                next.bytes_of(owner) <= NAMESPACE_BYTES_MAX,
+                self.bytes_of(owner) <= NAMESPACE_BYTES_MAX,
                 "a namespace's routes and certificates may take {} KiB",
                 NAMESPACE_BYTES_MAX >> 10
             );
         }
 
-        for other in next.file.0.keys() {
-            if let Some(host) = next.shadowed(name, other) {
+        Ok(())
+    }
+
+    /// Checks that the certificate of the section `name` covers no other namespace's host, and the
+    /// other way round.
+    fn check_no_foreign_certificate(&self, name: &str) -> Result<()> {
+        for other in self.file.0.keys() {
+            if let Some(host) = self.shadowed(name, other) {
                 bail!("the certificate is also for {host}, which belongs to another namespace");
             }
-            if next.shadowed(other, name).is_some() {
+            if self.shadowed(other, name).is_some() {
                 bail!("another namespace's certificate is also for this host; use `tlsSecret`");
             }
         }
 
-        Ok(Some(next))
+        Ok(())
     }
 
     /// Returns the host of the section `victim` if Caddy would present another namespace's
@@ -144,17 +164,19 @@ mod tests {
 
         let shop = ("shop/www.shop.test", "https://www.shop.test", None);
         for (first, second) in [(&evil, &shop), (&shop, &evil)] {
-            let routes =
-                Routes::default().with(first.0, first.1, first.2.as_ref()).unwrap().unwrap();
+            let routes = Routes::default()
+                .with_section(first.0, first.1, first.2.as_ref())
+                .unwrap()
+                .unwrap();
             let refusal =
-                routes.with(second.0, second.1, second.2.as_ref()).unwrap_err().to_string();
+                routes.with_section(second.0, second.1, second.2.as_ref()).unwrap_err().to_string();
             assert!(refusal.contains("another namespace"), "{refusal}");
         }
 
         assert_eq!(certificates::names(&pem(&["evil.test", "*.*.test"])), None);
         assert!(
             Routes::default()
-                .with("evil/evil.test", &"x".repeat(SECTION_BYTES_MAX + 1), None)
+                .with_section("evil/evil.test", &"x".repeat(SECTION_BYTES_MAX + 1), None)
                 .is_err()
         );
     }

@@ -39,43 +39,31 @@ pub(super) struct Catalog {
     nodes: (CatalogVersion, BTreeMap<Ipv4Addr, CatalogNode>),
 }
 
+/// The parts of the catalog that must be compared with the cluster state again.
+#[derive(Default)]
+struct Outdated<'a> {
+    workloads: BTreeSet<WorkloadName>,
+    tasks: BTreeSet<&'a TaskId>,
+    has_nodes: bool,
+}
+
 impl Catalog {
     /// Updates the service catalog from the cluster state changes since the last call. Returns
     /// whether the catalog changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> bool {
         let old_version = self.version;
-        // The ring holds only the latest changes. If it no longer reaches back to the last call,
-        // everything is rebuilt.
-        let changes = ring.after(self.index).ok();
-        let is_behind = changes.is_none();
-        let mut nodes_changed = is_behind;
-        let mut to_rebuild = BTreeSet::new();
-        let mut changed_tasks = BTreeSet::new();
-
-        for change in changes.into_iter().flatten() {
-            match change {
-                Change::Workload(name) => drop(to_rebuild.insert(name.clone())),
-                Change::Task(task) => drop(changed_tasks.insert(task)),
-                Change::Node(_) => nodes_changed = true,
-                Change::Migration(_)
-                | Change::Image(_)
-                | Change::Volume(_)
-                | Change::Checkpoint(_)
-                | Change::Secret(_)
-                | Change::Object(_)
-                | Change::Event(_) => {}
-            }
-        }
-
-        if self.index == 0 || is_behind {
-            to_rebuild.extend(self.services.keys().chain(state.workloads().keys()).cloned());
-        }
-
+        let outdated = self.find_outdated(state, ring);
         self.index = state.applied();
-        // A task's change usually needs only its own member updated, not its workload's whole
-        // entry.
-        for task in changed_tasks {
-            if !to_rebuild.contains(&task.workload) && !self.put_member(state, task) {
+
+        // A task's change usually needs only its own part of its workload's entry updated.
+        let mut to_rebuild = outdated.workloads;
+        for task in outdated.tasks {
+            if to_rebuild.contains(&task.workload) {
+                continue;
+            }
+
+            let is_updated = self.try_update_task(state, task);
+            if !is_updated {
                 to_rebuild.insert(task.workload.clone());
             }
         }
@@ -88,16 +76,58 @@ impl Catalog {
             self.services.iter().all(|(name, (_, known))| *known == service(state, name))
         );
 
-        if nodes_changed {
+        if outdated.has_nodes {
             self.put_nodes(catalog_nodes(state));
         }
 
         self.version != old_version
     }
 
+    /// Returns what the log entries since the last catch-up may have changed.
+    fn find_outdated<'a>(&self, state: &State, ring: &'a ChangeRing) -> Outdated<'a> {
+        let mut outdated = Outdated::default();
+        // The ring holds only the latest changes, and may no longer reach back far enough.
+        let Ok(changes) = ring.after(self.index) else {
+            outdated.workloads = self.all_workloads(state);
+            outdated.has_nodes = true;
+            return outdated;
+        };
+
+        let is_first_call = self.index == 0;
+        if is_first_call {
+            outdated.workloads = self.all_workloads(state);
+        }
+
+        for change in changes {
+            match change {
+                Change::Workload(name) => {
+                    outdated.workloads.insert(name.clone());
+                }
+                Change::Task(task) => {
+                    outdated.tasks.insert(task);
+                }
+                Change::Node(_) => outdated.has_nodes = true,
+                Change::Migration(_)
+                | Change::Image(_)
+                | Change::Volume(_)
+                | Change::Checkpoint(_)
+                | Change::Secret(_)
+                | Change::Object(_)
+                | Change::Event(_) => {}
+            }
+        }
+
+        outdated
+    }
+
+    /// Returns the workloads that are in this catalog or in the cluster state.
+    fn all_workloads(&self, state: &State) -> BTreeSet<WorkloadName> {
+        self.services.keys().chain(state.workloads().keys()).cloned().collect()
+    }
+
     /// Applies one task's change to the service catalog without scanning the workload's other
     /// tasks. Returns `false` if the workload's whole catalog entry must be rebuilt.
-    fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
+    fn try_update_task(&mut self, state: &State, id: &TaskId) -> bool {
         // With `unready_fallback`, whether a task gets traffic depends on the other tasks'
         // readiness.
         let is_independent =
@@ -158,10 +188,11 @@ impl Catalog {
 
     /// Returns the changes to the service catalog since version `read`, or `None` if there are
     /// none, and advances `read` to the current version.
-    pub(super) fn since(&self, read: &mut Option<CatalogVersion>) -> Option<CatalogChange> {
+    pub(super) fn changes_since(&self, read: &mut Option<CatalogVersion>) -> Option<CatalogChange> {
         // A node that has read nothing yet, or whose version is too old for incremental changes,
         // gets the full catalog.
-        let known = read.replace(self.version).filter(|known| *known >= self.complete_since);
+        let known = read.filter(|known| *known >= self.complete_since);
+        *read = Some(self.version);
         if known == Some(self.version) {
             return None;
         }
@@ -279,30 +310,33 @@ mod tests {
         let mut first = None;
         let mut second = None;
         assert_eq!(
-            catalog.since(&mut first),
+            catalog.changes_since(&mut first),
             Some(CatalogChange { is_full: true, nodes: Some([].into()), ..Default::default() })
         );
         catalog.put(service(1), name(1));
         catalog.put(service(2), name(2));
 
-        let whole = catalog.since(&mut second).unwrap();
+        let whole = catalog.changes_since(&mut second).unwrap();
         assert_eq!((whole.is_full, whole.services.len()), (true, 2));
-        let delta = catalog.since(&mut first).unwrap();
+        let delta = catalog.changes_since(&mut first).unwrap();
         assert_eq!((delta.is_full, delta.services.len(), delta.nodes), (false, 2, None));
         catalog.put(service(1), name(1));
-        assert_eq!(catalog.since(&mut first), None, "nothing has changed");
+        assert_eq!(catalog.changes_since(&mut first), None, "nothing has changed");
         catalog.put(None, name(1));
 
-        let delta = catalog.since(&mut second).unwrap();
+        let delta = catalog.changes_since(&mut second).unwrap();
         assert_eq!(delta.services, [(name(1), None)].into());
-        assert_eq!(catalog.since(&mut None).unwrap().services, [(name(2), service(2))].into());
+        assert_eq!(
+            catalog.changes_since(&mut None).unwrap().services,
+            [(name(2), service(2))].into()
+        );
     }
 
     #[test]
     fn tombstones_are_eventually_dropped() {
         let mut catalog = Catalog::default();
         let mut reader = None;
-        catalog.since(&mut reader);
+        catalog.changes_since(&mut reader);
 
         for number in 0..=TOMBSTONES_MAX {
             catalog.put(service(1), name(number));
@@ -310,6 +344,6 @@ mod tests {
         }
 
         assert!(catalog.services.is_empty() && catalog.changed.is_empty());
-        assert!(catalog.since(&mut reader).unwrap().is_full);
+        assert!(catalog.changes_since(&mut reader).unwrap().is_full);
     }
 }

@@ -44,35 +44,35 @@ impl EndpointMap {
         // changed.
         let changed = match ring.after(self.index) {
             Ok(changes) => changes.into_iter().cloned().collect(),
-            Err(_) => self.everything(state),
+            Err(_) => self.all_tasks_and_nodes(state),
         };
-        // Only tasks, and nodes whose location has changed, matter. `None` removes a location.
-        let mut new_locations: BTreeMap<Change, Option<Location>> = BTreeMap::new();
 
-        for change in changed {
-            let location = location_of(state, &change);
-            if let Change::Node(name) = &change
-                && self.locations.get(&change) != location.as_ref()
+        // Here a `Change` just names a task or a node. `None` removes its location.
+        let mut new_locations: BTreeMap<Change, Option<Location>> = BTreeMap::new();
+        for object in changed {
+            let location = location_of(state, &object);
+            if matches!(object, Change::Task(_)) {
+                new_locations.insert(object, location);
+            } else if let Change::Node(name) = &object
+                && self.locations.get(&object) != location.as_ref()
             {
                 // A node's tasks change location with the node.
-                new_locations.extend(
-                    tasks_on(state, name).map(|task| (task.clone(), location_of(state, &task))),
-                );
-            } else if !matches!(change, Change::Task(_)) {
-                continue;
+                for task in tasks_on(state, name) {
+                    let task_location = location_of(state, &task);
+                    new_locations.insert(task, task_location);
+                }
+                new_locations.insert(object, location);
             }
-
-            new_locations.insert(change, location);
         }
 
         self.index = state.applied();
         self.position = state.identity().position();
-        self.replace(new_locations)
+        self.set_locations(new_locations)
     }
 
     /// Returns every task and node that is in the cluster state, or whose address is still in this
     /// endpoint map.
-    fn everything(&self, state: &State) -> BTreeSet<Change> {
+    fn all_tasks_and_nodes(&self, state: &State) -> BTreeSet<Change> {
         let tasks = state.tasks().keys().cloned().map(Change::Task);
         let nodes = state.nodes().keys().cloned().map(Change::Node);
         self.locations.keys().cloned().chain(tasks).chain(nodes).collect()
@@ -81,7 +81,7 @@ impl EndpointMap {
     /// Updates the addresses of some tasks and nodes, and returns the overlay IP addresses whose
     /// node has changed. Removes all old entries first, because an address may have passed from one
     /// task or node to another.
-    fn replace(&mut self, present: BTreeMap<Change, Option<Location>>) -> BTreeSet<Ipv4Addr> {
+    fn set_locations(&mut self, present: BTreeMap<Change, Option<Location>>) -> BTreeSet<Ipv4Addr> {
         let mut before: BTreeMap<Ipv4Addr, Option<Ipv4Addr>> = BTreeMap::new();
         for object in present.keys() {
             if let Some((address, _)) = self.locations.remove(object) {
@@ -140,11 +140,11 @@ mod tests {
     }
 
     #[test]
-    fn replace_reports_only_moved_addresses() {
+    fn set_locations_reports_only_moved_addresses() {
         let mut map = EndpointMap::default();
         let mut check = |present: &[(&str, Option<Location>)], moved: &[Ipv4Addr]| {
             let present = present.iter().map(|(name, location)| (task(name), *location));
-            assert_eq!(map.replace(present.collect()), moved.iter().copied().collect());
+            assert_eq!(map.set_locations(present.collect()), moved.iter().copied().collect());
         };
         check(&[("a-0", Some((ADDRESS, NODE_1))), ("a-1", None)], &[ADDRESS]);
         check(&[("a-0", Some((ADDRESS, NODE_1)))], &[]);
@@ -157,12 +157,12 @@ mod tests {
     fn address_can_be_reused_by_another_task() {
         for (old, new) in [("a-0", "b-0"), ("b-0", "a-0")] {
             let mut map = EndpointMap::default();
-            map.replace([(task(old), Some((ADDRESS, NODE_1)))].into());
+            map.set_locations([(task(old), Some((ADDRESS, NODE_1)))].into());
             let moved =
-                map.replace([(task(old), None), (task(new), Some((ADDRESS, NODE_2)))].into());
+                map.set_locations([(task(old), None), (task(new), Some((ADDRESS, NODE_2)))].into());
             assert_eq!(moved, [ADDRESS].into());
             assert_eq!(map.look_up([ADDRESS].into()).nodes, [(ADDRESS, Some(NODE_2))].into());
-            assert_eq!(map.replace([(task(new), None)].into()), [ADDRESS].into());
+            assert_eq!(map.set_locations([(task(new), None)].into()), [ADDRESS].into());
             assert_eq!(map.look_up([ADDRESS].into()).nodes, [(ADDRESS, None)].into());
         }
     }

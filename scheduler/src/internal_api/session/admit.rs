@@ -29,8 +29,8 @@ impl SessionService {
         seen: Option<LogPosition>,
     ) -> Result<(), Status> {
         let handle = self.cluster.handle();
-        let check = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
-        match check() {
+        let check_position = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
+        match check_position() {
             // This scheduler may be a follower, whose log may legitimately lag. Being behind is
             // judged below, once it is known to lead. `None` clears the node's last rejection.
             Ok(()) | Err(LogMismatch::Behind { .. }) => self.cluster.record_rejection(node, None),
@@ -40,23 +40,13 @@ impl SessionService {
         handle.cluster_id().ok_or(ReadError::Uninitialized)?;
         self.ensure_leader().await?;
         let term = handle.status().term;
-        let is_on_hold = || handle.view(|state| state.identity().is_on_hold());
-        // A leader that is behind a node has lost log entries, which puts the cluster on hold.
-        if let Err(mismatch @ LogMismatch::Behind { seen }) = check() {
-            // Spawn a task, so that a node that cancels its RPC can't cause a hold without its
-            // position being recorded.
-            let holding = tokio::spawn(self.clone().hold_for(node.clone(), seen, term));
-            holding.await.map_err(|error| Status::internal(error.to_string()))??;
-            return Err(if is_on_hold() {
-                refusal_status(Refusal::ClusterOnHold)
-            } else {
-                self.refuse(node, mismatch)
-            });
+        if let Err(LogMismatch::Behind { seen }) = check_position() {
+            return Err(self.hold_and_refuse(node, seen, term).await);
         }
 
         // A new leader serves no node until enough of them have reported their log positions.
         self.sessions.admission().record_response(term, node);
-        if is_on_hold() {
+        if self.is_on_hold() {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
 
@@ -83,19 +73,39 @@ impl SessionService {
         Ok(())
     }
 
+    /// Handles a node that has `seen` more of the log than this leader has, and returns the error
+    /// for it. The cluster goes on hold, unless the node isn't trusted to cause that.
+    async fn hold_and_refuse(&self, node: &NodeName, seen: LogPosition, term: u64) -> Status {
+        // Spawn a task, so that a node that cancels its RPC can't cause a hold without its position
+        // being recorded.
+        let holding = tokio::spawn(self.clone().hold_cluster(node.clone(), seen, term));
+        match holding.await {
+            Err(interrupted) => Status::internal(interrupted.to_string()),
+            Ok(Err(status)) => status,
+            Ok(Ok(())) if self.is_on_hold() => refusal_status(Refusal::ClusterOnHold),
+            Ok(Ok(())) => self.refuse(node, LogMismatch::Behind { seen }),
+        }
+    }
+
     /// Puts the cluster on hold (blocks all changes), because a node has seen a later Raft log
     /// position than the leader has, so the log must have lost entries.
-    async fn hold_for(self, node: NodeName, seen: LogPosition, term: u64) -> Result<(), Status> {
+    async fn hold_cluster(
+        self,
+        node: NodeName,
+        seen: LogPosition,
+        term: u64,
+    ) -> Result<(), Status> {
         // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost
         // entries.
         self.cluster.local_read_index().await?;
-        // A node can't cause a hold once it has reported its position to this leader, so that a
-        // malicious node can't halt the cluster repeatedly.
-        let has_already_reported = self
+
+        // As a rule, a node can't cause a hold once it has reported its position to this leader, so
+        // that a malicious node can't halt the cluster repeatedly.
+        let may_hold = self
             .cluster
             .handle()
-            .view(|state| !self.sessions.admission().may_hold(state, term, &node, &seen));
-        if has_already_reported {
+            .view(|state| self.sessions.admission().may_hold(state, term, &node, &seen));
+        if !may_hold {
             return Ok(());
         }
 
@@ -109,6 +119,10 @@ impl SessionService {
         );
 
         Ok(())
+    }
+
+    fn is_on_hold(&self) -> bool {
+        self.cluster.handle().view(|state| state.identity().is_on_hold())
     }
 
     fn refuse(&self, node: &NodeName, mismatch: LogMismatch) -> Status {

@@ -37,6 +37,13 @@ const IMAGE_SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// urgent ones.
 const PROPOSALS_MAX: usize = 16;
 
+/// The node and the session that the Raft log has registered.
+pub(super) struct Registration {
+    pub(super) name: NodeName,
+    pub(super) session: u64,
+    pub(super) cluster_version: ClusterVersion,
+}
+
 /// The state of one agent session.
 pub(super) struct ActiveSession {
     name: NodeName,
@@ -62,7 +69,7 @@ pub(super) struct ActiveSession {
     confirming: FuturesUnordered<BoxFuture<'static, Option<u64>>>,
     /// Sequence number of the node's latest heartbeat, if the Raft leadership check that must
     /// precede its acknowledgment hasn't started.
-    unconfirmed: Option<u64>,
+    unacknowledged_heartbeat: Option<u64>,
     renewer: Renewer,
 }
 
@@ -71,11 +78,14 @@ type SessionEnd = Option<Status>;
 
 impl ActiveSession {
     pub(super) fn new(
-        (name, session, cluster_version): (NodeName, u64, ClusterVersion),
-        SessionService { cluster, sessions, transfers, .. }: SessionService,
+        registration: Registration,
+        service: SessionService,
         queue: ResponseSender,
         renewer: Renewer,
     ) -> ActiveSession {
+        let Registration { name, session, cluster_version } = registration;
+        let SessionService { cluster, sessions, transfers, .. } = service;
+
         ActiveSession {
             pending_reports: PendingReports::new(name.clone(), session),
             name,
@@ -89,7 +99,7 @@ impl ActiveSession {
             lacks_images: false,
             proposals: FuturesUnordered::new(),
             confirming: FuturesUnordered::new(),
-            unconfirmed: None,
+            unacknowledged_heartbeat: None,
             renewer,
         }
     }
@@ -120,9 +130,9 @@ impl ActiveSession {
         messages: &mut Streaming<wire::AgentMessage>,
         mut signals: SessionSignals,
     ) -> SessionEnd {
-        // `changed` says that the assignment may have to be sent, as it must at the start. It is
-        // built only when the queue has space, so changes for a slow agent are coalesced.
-        let mut changed = true;
+        // The first assignment is due at once. Each is built only when the queue has space, so
+        // changes for a slow agent are coalesced.
+        let mut assignment_due = true;
         // A change in which nodes hold an image causes no notification, so the assignment of a node
         // that lacks one is rebuilt periodically.
         let mut refresh = interval(IMAGE_SOURCE_REFRESH_INTERVAL);
@@ -137,6 +147,7 @@ impl ActiveSession {
                     Ok(Some(message)) => if let Err(status) = self.handle_message(message) {
                         return Some(status)
                     },
+                    // The agent is told about a malformed message.
                     Err(status) if status.code() == Code::InvalidArgument => return Some(status),
                     Ok(None) | Err(_) => return None,
                 },
@@ -145,22 +156,23 @@ impl ActiveSession {
                 Some(result) = self.proposals.next() => if let Err(error) = result {
                     return Some(error.into())
                 },
-                Some(confirmed) = self.confirming.next() => self.acknowledge(confirmed),
-                () = signals.changed.notified(), if !changed => changed = true,
-                _ = refresh.tick(), if self.lacks_images && !changed => changed = true,
-                permit = queue.reserve(), if changed => {
+                Some(confirmed) = self.confirming.next() => self.acknowledge_heartbeat(confirmed),
+                () = signals.changed.notified(), if !assignment_due => assignment_due = true,
+                _ = refresh.tick(), if self.lacks_images && !assignment_due =>
+                    assignment_due = true,
+                permit = queue.reserve(), if assignment_due => {
                     let Ok(permit) = permit else { return None };
-                    changed = false;
+                    assignment_due = false;
                     if let Some(message) = self.next_assignment() {
                         permit.send(Ok(message.into()))
                     }
                 }
-                _ = &mut signals.ended => return Some(self.superseded()),
+                _ = &mut signals.ended => return Some(self.reconnect_error()),
                 () = queue.closed() => return None,
             }
-            self.propose_reports();
 
-            self.confirm();
+            self.propose_reports();
+            self.start_confirming_leadership();
         }
     }
 
@@ -168,23 +180,7 @@ impl ActiveSession {
     fn handle_message(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
         match message {
             Report(report) => self.pending_reports.add(report)?,
-            // The agent must reconnect when the cluster version rises, because parts of its `Hello`
-            // may have been ignored under the older one.
-            Heartbeat(_)
-                if self.cluster.handle().view(State::cluster_version) > self.cluster_version =>
-            {
-                return Err(self.superseded());
-            }
-            Heartbeat(wire::Heartbeat { sequence, generation, is_unanswered }) => {
-                let heartbeat =
-                    dray_scheduler_core::liveness::Heartbeat { generation, is_unanswered };
-                match self.sessions.heartbeat(&self.name, self.session, heartbeat) {
-                    // The acknowledgment waits until a quorum has confirmed the leadership.
-                    HeartbeatAction::Acknowledge => self.unconfirmed = Some(sequence),
-                    HeartbeatAction::Close => return Err(self.superseded()),
-                }
-                self.renew()?;
-            }
+            Heartbeat(heartbeat) => self.handle_heartbeat(heartbeat)?,
             Progress(progress) => self.record_progress(progress),
             Usage(report) => self.record_usage(report),
             CatalogApplied(applied) => self.record_catalog_index(applied),
@@ -192,6 +188,24 @@ impl ActiveSession {
         }
 
         Ok(())
+    }
+
+    fn handle_heartbeat(&mut self, heartbeat: wire::Heartbeat) -> Result<(), Status> {
+        // The agent must reconnect when the cluster version rises, because parts of its `Hello` may
+        // have been ignored under the older one.
+        if self.cluster.handle().view(State::cluster_version) > self.cluster_version {
+            return Err(self.reconnect_error());
+        }
+
+        let wire::Heartbeat { sequence, generation, is_unanswered } = heartbeat;
+        let heartbeat = dray_scheduler_core::liveness::Heartbeat { generation, is_unanswered };
+        match self.sessions.heartbeat(&self.name, self.session, heartbeat) {
+            // The acknowledgment waits until a quorum has confirmed the leadership.
+            HeartbeatAction::Acknowledge => self.unacknowledged_heartbeat = Some(sequence),
+            HeartbeatAction::Close => return Err(self.reconnect_error()),
+        }
+
+        self.send_renewal_if_due()
     }
 
     fn record_catalog_index(&self, applied: wire::CatalogApplied) {
@@ -205,7 +219,7 @@ impl ActiveSession {
     }
 
     /// Sends the node a new certificate or a change of trust, if one is due and the queue has room.
-    fn renew(&mut self) -> Result<(), Status> {
+    fn send_renewal_if_due(&mut self) -> Result<(), Status> {
         if let Ok(permit) = self.queue.try_reserve()
             && let Some(renewal) = self.renewer.next(&self.cluster)?
         {
@@ -256,7 +270,7 @@ impl ActiveSession {
 
     /// Returns the error that makes the agent reattach: the leader changed, the node was declared
     /// lost, the agent opened a newer session, or the cluster version rose.
-    fn superseded(&self) -> Status {
+    fn reconnect_error(&self) -> Status {
         if self.cluster.handle().status().is_leader {
             Status::aborted(
                 "the node agent's session with the leader has ended; the agent must reconnect",
@@ -288,12 +302,12 @@ impl ActiveSession {
     /// Asks a Raft quorum to confirm that this scheduler is still the leader, so that the node's
     /// latest heartbeat can be acknowledged. The check starts after that heartbeat's arrival, and
     /// only one is in flight at a time.
-    fn confirm(&mut self) {
+    fn start_confirming_leadership(&mut self) {
         if !self.confirming.is_empty() {
             return;
         }
 
-        if let Some(sequence) = self.unconfirmed.take() {
+        if let Some(sequence) = self.unacknowledged_heartbeat.take() {
             let handle = self.cluster.handle().clone();
             let at = self.sessions.next_confirmation();
             self.confirming.push(Box::pin(async move {
@@ -306,7 +320,7 @@ impl ActiveSession {
     /// Acknowledges a node's heartbeat once a Raft quorum has confirmed this scheduler's
     /// leadership. If that failed or the send queue is full, sends nothing. That is always safe:
     /// the node's lease just isn't renewed.
-    fn acknowledge(&self, confirmed: Option<u64>) {
+    fn acknowledge_heartbeat(&self, confirmed: Option<u64>) {
         if let Some(sequence) = confirmed {
             self.try_send(Message::HeartbeatAck(wire::HeartbeatAck { sequence }));
         }

@@ -90,22 +90,21 @@ impl PendingReports {
             return None;
         }
 
-        // Warnings use a separate command and go last, because a frozen task may be waiting for the
-        // other reports. If there are other reports, the warnings stay for a later call.
-        let warnings = std::mem::take(&mut self.warnings);
-        let node = self.batch.node.clone();
         let session = self.batch.session;
-        let empty = PendingReports::new(node.clone(), session);
-        if self.batch == empty.batch {
-            self.bytes = 0;
-            return (!warnings.is_empty()).then_some(Op::RecordWarnings {
-                node,
-                session,
-                warnings,
-            });
+        let empty = NodeReport::empty(self.batch.node.clone(), session);
+        self.bytes = 0;
+        if self.batch != empty {
+            self.urgent = false;
+            return Some(Op::Report(std::mem::replace(&mut self.batch, empty)));
         }
 
-        Some(Op::Report(std::mem::replace(self, PendingReports { warnings, ..empty }).batch))
+        // Warnings use a separate command and go last, because a frozen task may be waiting for the
+        // other reports.
+        if self.warnings.is_empty() {
+            return None;
+        }
+        let warnings = std::mem::take(&mut self.warnings);
+        Some(Op::RecordWarnings { node: self.batch.node.clone(), session, warnings })
     }
 }
 

@@ -29,6 +29,17 @@ struct LogSource<'t> {
     previous: bool,
 }
 
+impl LogSource<'_> {
+    /// Returns the log's path in the bundle: `logs/TASK[@CONTAINER][.previous].log`.
+    fn archive_path(&self) -> String {
+        let mut stem = file_name(self.task.name());
+        if !self.container.is_empty() {
+            stem = format!("{stem}@{}", file_name(self.container));
+        }
+        format!("logs/{stem}{}.log", if self.previous { ".previous" } else { "" })
+    }
+}
+
 /// Collects the logs of `tasks` in order, including the previous logs of restarted containers.
 pub(super) async fn collect(
     bundle: &mut BundleCollector<'_>,
@@ -89,12 +100,7 @@ async fn collect_one(
     source: &LogSource<'_>,
 ) -> Result<bool> {
     let LogSource { task, container, previous } = *source;
-    let stem = if container.is_empty() {
-        file_name(task.name())
-    } else {
-        format!("{}@{}", file_name(task.name()), file_name(container))
-    };
-    let name = format!("logs/{stem}{}.log", if previous { ".previous" } else { "" });
+    let name = source.archive_path();
     bundle.show_progress(format_args!("reading the log of {}", task.name()));
 
     let request = LogsRequest {
@@ -110,27 +116,30 @@ async fn collect_one(
     let mut keep = |line: LogLine| tail.push(bundle.secrets.redact(&format_line(&line)));
     let reading = read(client, request, &mut keep);
 
-    // `None` means that the read has timed out.
     let result = match client.wait_limit() {
-        Some(limit) => tokio::time::timeout(limit, reading).await.ok(),
-        None => Some(reading.await),
+        Some(limit) => tokio::time::timeout(limit, reading).await,
+        None => Ok(reading.await),
     };
 
-    let (is_complete, node_responded) = match &result {
-        Some(Ok(())) => (true, true),
-        // A previous log is missing if that container ran on another node, which is no error.
-        Some(Err(error)) if previous && error.code() == Some(Code::NotFound) => return Ok(true),
-        Some(Err(error)) => {
+    // A previous log is missing if that container ran on another node, which is no error.
+    if previous && matches!(&result, Ok(Err(error)) if error.code() == Some(Code::NotFound)) {
+        return Ok(true);
+    }
+
+    let node_responded = match &result {
+        Ok(Ok(())) => true,
+        Ok(Err(error)) => {
             bundle.record_missing(&name, error);
-            (false, !is_unresponsive(error))
+            !is_unresponsive(error)
         }
-        None => {
+        Err(_timed_out) => {
             bundle.record_missing(&name, "timed out waiting for the task's node");
-            (false, false)
+            false
         }
     };
 
     // A complete log is added even if it is empty, and a partial one if it has any lines.
+    let is_complete = matches!(result, Ok(Ok(())));
     let text = tail.text();
     if is_complete || !text.is_empty() {
         bundle.add(&name, &text)?;

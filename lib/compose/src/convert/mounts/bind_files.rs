@@ -20,14 +20,15 @@ pub(super) fn is_empty(inputs: &Inputs<'_>, path: &Path) -> bool {
     }
 }
 
-/// Copies the bind-mounted files at `source` into a Config or Secret, and returns the entries of
-/// the container's `files` list that mount them.
-pub(super) fn convert(
+/// Copies the bind-mounted files at `source` into a Config or Secret, and mounts that in the
+/// container `to`.
+pub(super) fn add_files(
     cx: &mut Context<'_>,
     service: &Service<'_>,
     mount: &Mount<'_>,
     source: &Path,
-) -> Result<Vec<Node>> {
+    to: &mut Node,
+) -> Result {
     let node = mount.node;
     let files = small_files(cx.inputs, source, node)?;
     cx.warn_if_outside_project(source, node);
@@ -58,13 +59,12 @@ pub(super) fn convert(
 
         // The relative path is empty if `source` is itself a file.
         let key = key_for(if relative.is_empty() { "file" } else { &relative });
-        mounts_as_directory &= key == relative && mode(file) == mode(&files[0]);
-        let reference = cx.store(
-            (kind, &name),
-            &key,
-            cx.inputs.bytes(&file.path, OBJECT_BYTES_MAX, &node.location)?,
-            node,
-        )?;
+        if key != relative || mode(file) != mode(&files[0]) {
+            mounts_as_directory = false;
+        }
+
+        let bytes = cx.inputs.bytes(&file.path, OBJECT_BYTES_MAX, &node.location)?;
+        let reference = cx.store_value(kind, &name, &key, bytes, node)?;
         entries.push(entry(&target, &reference, file));
     }
 
@@ -77,10 +77,14 @@ pub(super) fn convert(
     }
 
     // Only a whole-directory mount hides the image's files at that path, as a bind mount does.
-    Ok(files
-        .first()
-        .filter(|_| mounts_as_directory)
-        .map_or(entries, |first| vec![entry(mount.target, &name, first)]))
+    if mounts_as_directory && let Some(first) = files.first() {
+        entries = vec![entry(mount.target, &name, first)];
+    }
+    for mounted in entries {
+        to.push("files", mounted);
+    }
+
+    Ok(())
 }
 
 /// Returns the permission bits that a file gets in the container. It is world-readable there

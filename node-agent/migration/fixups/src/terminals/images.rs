@@ -95,10 +95,12 @@ fn add_session(
         let recorded_foreground = entry.foreground_group()?;
         let is_complete = entry.session()? == leader && recorded_foreground == foreground;
         // CRIU's ID is twice the terminal's index, plus one for the master.
-        if entry.id()? / 2 != terminal.number || is_complete {
+        let is_this_terminal = entry.id()? / 2 == terminal.number;
+        if !is_this_terminal || is_complete {
             continue;
         }
 
+        // Zero means that CRIU has recorded no group.
         if session.foreground.is_none() && recorded_foreground != 0 {
             session.foreground = Some(recorded_foreground.cast_signed());
         }

@@ -67,8 +67,10 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
 
     // A terminal whose master is outside the container must control a session. One that has been
     // hung up, and so has no window size, is exempt.
-    let not_hung_up: BTreeSet<u32> =
-        descriptors(processes).filter_map(|(_, open)| open.size.and(open.number)).collect();
+    let not_hung_up: BTreeSet<u32> = descriptors(processes)
+        .filter(|(_, open)| open.size.is_some())
+        .filter_map(|(_, open)| open.number)
+        .collect();
     for number in not_hung_up {
         if holder(number, TerminalDevice::Master, processes).is_none()
             && session(number, processes).is_none()
@@ -87,7 +89,9 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
     if let Some((process, _)) = stale_dev_tty {
         blockers.push((process.name.clone(), TerminalBlocker::Former));
     }
-    if let Some((process, _)) = dev_tty_fds.get(DEV_TTY_FDS_MAX) {
+
+    let first_over_limit = dev_tty_fds.get(DEV_TTY_FDS_MAX);
+    if let Some((process, _)) = first_over_limit {
         blockers.push((process.name.clone(), TerminalBlocker::TooMany));
     }
 

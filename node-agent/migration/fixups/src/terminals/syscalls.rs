@@ -61,20 +61,21 @@ pub(super) fn inject_ioctl(
     let fd = session.install_fd(slave.as_fd())?;
     match request {
         TerminalIoctl::SetControlling => {
-            call(session, libc::SYS_ioctl, [word(fd), libc::TIOCSCTTY, 0])
+            call(session, libc::SYS_ioctl, [word(fd), libc::TIOCSCTTY, 0])?;
         }
         TerminalIoctl::DropControlling => {
-            call(session, libc::SYS_ioctl, [word(fd), libc::TIOCNOTTY, 0])
+            call(session, libc::SYS_ioctl, [word(fd), libc::TIOCNOTTY, 0])?;
         }
-        TerminalIoctl::SetForeground(group) => {
-            // If the group is unknown, or the kernel rejects it because its processes have exited,
-            // use an empty group instead.
-            match group.map(|group| set_foreground(session, fd, group)) {
-                Some(Ok(done)) => Ok(done),
-                Some(Err(_)) | None => set_empty_foreground(session, fd, group),
+        TerminalIoctl::SetForeground(None) => {
+            set_empty_foreground(session, fd, None)?;
+        }
+        TerminalIoctl::SetForeground(Some(group)) => {
+            // The kernel rejects a group whose processes have exited.
+            if set_foreground(session, fd, group).is_err() {
+                set_empty_foreground(session, fd, Some(group))?;
             }
         }
-    }?;
+    }
 
     session.close(fd)
 }

@@ -89,12 +89,12 @@ impl TerminalSetup {
             libc::SYS_clone3 | libc::SYS_getpgrp if !self.to_create.is_empty() => {
                 self.create_terminals(call)
             }
-            // CRIU forks the children that belong to the inherited session before it creates the
-            // new session.
+            // A future leader first forks the children that belong to its inherited session, and
+            // only then creates its own. It can't acquire a terminal before that.
             libc::SYS_clone3 | libc::SYS_getpgrp if call.is_from_session_leader() => {
                 self.assign_terminal(process, call)
             }
-            libc::SYS_openat if call.opens_ptmx() => self.offer(process, call),
+            libc::SYS_openat if call.opens_ptmx() => self.substitute_master(process, call),
             // CRIU unlocks the terminal that it keeps, so our copy of that master is no longer
             // needed.
             libc::SYS_ioctl if call.registers.rsi == libc::TIOCSPTLCK => {
@@ -134,7 +134,11 @@ impl TerminalSetup {
         })
     }
 
-    fn offer(&mut self, process: i32, call: &SyscallEntry) -> Result<(), TerminalError> {
+    fn substitute_master(
+        &mut self,
+        process: i32,
+        call: &SyscallEntry,
+    ) -> Result<(), TerminalError> {
         let first = self.offered.get(&process).map_or(0, |last| last + 1);
         let next = self
             .masters

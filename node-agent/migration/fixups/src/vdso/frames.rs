@@ -63,16 +63,20 @@ fn parse(
 ) -> Option<SignalFrame> {
     let word = |index: usize| u64::from_ne_bytes(context[index]);
     // A real frame has the 64-bit code segment, and points to the FPU state just above it.
-    if word(SEGMENTS) & 0xffff != CODE_SEGMENT
-        || word(FPU_STATE).checked_sub(address)? > FPU_STATE_DISTANCE_MAX
-    {
+    let code_segment = word(SEGMENTS) & 0xffff;
+    if code_segment != CODE_SEGMENT {
+        return None;
+    }
+    let fpu_state_distance = word(FPU_STATE).checked_sub(address)?;
+    if fpu_state_distance > FPU_STATE_DISTANCE_MAX {
         return None;
     }
 
     // A signal stack may lie within the searched memory without being in use.
     let start = word(SIGNAL_STACK_START);
     let signal_stack = start..start.saturating_add(word(SIGNAL_STACK_SIZE));
-    if signal_stack.contains(&address) && !signal_stack.contains(&stack_pointer) {
+    let is_on_signal_stack = signal_stack.contains(&address);
+    if is_on_signal_stack && !signal_stack.contains(&stack_pointer) {
         return None;
     }
 
@@ -80,7 +84,6 @@ fn parse(
         instruction_pointer: word(INSTRUCTION_POINTER),
         stack_pointer: word(STACK_POINTER),
         blocked_signals: word(OLD_MASK),
-        switches_stack: signal_stack.contains(&address)
-            && !signal_stack.contains(&word(STACK_POINTER)),
+        switches_stack: is_on_signal_stack && !signal_stack.contains(&word(STACK_POINTER)),
     })
 }

@@ -119,7 +119,7 @@ impl fmt::Display for PendingSockets {
 pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     let diag = DiagSocket::open(pid)?;
     let mut found = PendingSockets::default();
-    add_unix(&diag.unix()?, &mut found);
+    count_pending_unix(&diag.unix()?, &mut found);
 
     let states = StateFlags::LISTEN | StateFlags::SYN_RECV | FIN_UNACKED;
     let mut closed = Vec::new();
@@ -133,7 +133,8 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
             }),
             TCP_LISTEN => {}
             // A client that hasn't responded for a second is gone or will retry.
-            TCP_SYN_RECV => found.half_open += u32::from(socket.retransmissions == 0),
+            TCP_SYN_RECV if socket.retransmissions > 0 => {}
+            TCP_SYN_RECV => found.half_open += 1,
             // Inode 0 means that the socket's process has already closed it.
             _closing if socket.inode == 0 => closed.push(socket),
             _closing => {}
@@ -274,7 +275,7 @@ fn unix_name(name: &UnixDiagName) -> String {
     }
 }
 
-fn add_unix(responses: &[UnixResponse], found: &mut PendingSockets) {
+fn count_pending_unix(responses: &[UnixResponse], found: &mut PendingSockets) {
     let mut named = Vec::new();
     for response in responses {
         let socket = unix_socket(response);

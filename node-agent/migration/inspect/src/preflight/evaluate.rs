@@ -27,7 +27,7 @@ const SECRET_MEMORY: &str = "/secretmem (deleted)";
 /// Returns everything that would block a container's migration. `provided` lists the mount points
 /// that a restore will provide.
 pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec<Blocker> {
-    let mut blockers = mounts(&facts.mounts, provided);
+    let mut blockers = mount_blockers(&facts.mounts, provided);
     if let Some(root) = &facts.unsupported_root {
         let condition = ProcessCondition::ChangedRoot(root.clone());
         blockers.push(Blocker::Process { process: facts.init.name.clone(), condition });
@@ -35,33 +35,27 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
 
     let container_pids: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
     let container_mount_ids: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
-    let open_socket_inodes: BTreeSet<u64> =
-        sockets(&facts.processes).map(|(_, fd)| fd.file.1).collect();
-
-    for process_facts in &facts.processes {
-        blockers.extend(process(process_facts, &facts.init, &container_pids));
-        blockers.extend(conditions::conditions(process_facts, facts));
-        blockers.extend(
-            process_facts
-                .descriptors
-                .iter()
-                .filter_map(|fd| descriptor_blocker(process_facts, fd, &container_mount_ids)),
-        );
-        blockers.extend(
-            process_facts
-                .mappings
-                .iter()
-                .filter_map(|mapping| mapping_blocker(process_facts, mapping)),
-        );
+    for process in &facts.processes {
+        blockers.extend(membership_blockers(process, &facts.init, &container_pids));
+        blockers.extend(conditions::conditions(process, facts));
+        for fd in &process.descriptors {
+            blockers.extend(descriptor_blocker(process, fd, &container_mount_ids));
+        }
+        for mapping in &process.mappings {
+            blockers.extend(mapping_blocker(process, mapping));
+        }
     }
 
-    blockers.extend(
-        sockets(&facts.processes)
-            .filter_map(|(owner, fd)| outside_peer(owner, fd, facts, &open_socket_inodes)),
-    );
-    blockers
-        .extend(sockets(&facts.processes).filter_map(|(owner, fd)| not_accepted(owner, fd, facts)));
-    blockers.extend(locked(facts, &container_pids));
+    let open_socket_inodes: BTreeSet<u64> =
+        sockets(&facts.processes).map(|(_, fd)| fd.inode()).collect();
+    for (owner, fd) in sockets(&facts.processes) {
+        blockers.extend(outside_peer(owner, fd, facts, &open_socket_inodes));
+    }
+    for (owner, fd) in sockets(&facts.processes) {
+        blockers.extend(not_accepted(owner, fd, facts));
+    }
+
+    blockers.extend(outside_locks(facts, &container_pids));
     blockers.extend(facts.over_limit.clone());
     blockers.extend(facts.cgroup_setting.clone().map(|file| Blocker::Cgroup { file }));
 
@@ -93,7 +87,7 @@ pub(super) fn count_objects(facts: &ContainerFacts) -> ObjectCounts {
 const CRIU_FILESYSTEMS: [&str; 7] =
     ["proc", "sysfs", "devpts", "mqueue", "tmpfs", "cgroup", "cgroup2"];
 
-fn mounts(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
+fn mount_blockers(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
     let is_provided =
         |mount: &&Mount| mount.point == Path::new("/") || provided.contains(&mount.point);
     // CRIU can recreate all other mounts of a file system from the one that is provided.
@@ -109,7 +103,7 @@ fn mounts(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
 
 /// Returns a process's blockers that concern its relation to the container: a tracer outside it,
 /// having been started by `exec`, and namespaces other than init's. Takes host PIDs.
-fn process(
+fn membership_blockers(
     process: &ProcessFacts,
     init: &ProcessFacts,
     container_pids: &BTreeSet<i32>,
@@ -150,7 +144,7 @@ fn descriptor_blocker(
     container_mount_ids: &BTreeSet<u64>,
 ) -> Option<Blocker> {
     let name = || process.name.clone();
-    if let Some(object) = unsupported(fd) {
+    if let Some(object) = unsupported_object(fd) {
         return Some(Blocker::Descriptor { process: name(), fd: fd.fd, object });
     }
 
@@ -175,9 +169,7 @@ fn descriptor_blocker(
         });
     }
 
-    // Only a deleted file in a volume or a host path has a size limit, because it can't be
-    // pre-copied.
-    deleted(process, &fd.link, fd.deleted_bytes.filter(|_| fd.storage == Storage::Other))
+    oversized_deleted_file(process, &fd.link, fd.storage, fd.deleted_bytes?)
 }
 
 /// Types of anonymous inodes that CRIU can restore.
@@ -185,7 +177,7 @@ const SUPPORTED_ANON_INODES: [&str; 7] =
     ["eventfd", "eventpoll", "inotify", "signalfd", "timerfd", "fanotify", "pidfd"];
 
 /// Returns the kernel object behind a file descriptor if CRIU can't checkpoint it.
-fn unsupported(fd: &Descriptor) -> Option<UnsupportedObject> {
+fn unsupported_object(fd: &Descriptor) -> Option<UnsupportedObject> {
     if fd.is_semaphore {
         return Some(UnsupportedObject::Semaphore);
     }
@@ -209,23 +201,24 @@ fn unsupported(fd: &Descriptor) -> Option<UnsupportedObject> {
     }
 
     if let Some(kind) = kernel_object(&fd.link) {
-        return (!SUPPORTED_ANON_INODES.contains(&kind))
-            .then(|| UnsupportedObject::Kernel { kind: kind.to_owned() });
+        if SUPPORTED_ANON_INODES.contains(&kind) {
+            return None;
+        }
+        return Some(UnsupportedObject::Kernel { kind: kind.to_owned() });
     }
 
-    match (fd.socket, fd.device) {
+    if let Some(SocketFacts { family, kind, protocol, has_ulp }) = fd.socket {
         // An MPTCP socket also uses an upper layer protocol, but the MPTCP message is more helpful.
-        (Some(SocketFacts { family, kind, protocol, .. }), _)
-            if !is_supported_socket(family, kind, protocol) =>
-        {
-            Some(UnsupportedObject::Socket { family, kind, protocol })
+        if !is_supported_socket(family, kind, protocol) {
+            return Some(UnsupportedObject::Socket { family, kind, protocol });
         }
-        (Some(SocketFacts { has_ulp: true, .. }), _) => Some(UnsupportedObject::TcpUlp),
-        (None, Some(device)) if !is_supported_device(device) => {
-            Some(UnsupportedObject::Device { path: fd.link.clone() })
-        }
-        (Some(_) | None, _) => None,
+        return has_ulp.then_some(UnsupportedObject::TcpUlp);
     }
+
+    if fd.device.is_some_and(|device| !is_supported_device(device)) {
+        return Some(UnsupportedObject::Device { path: fd.link.clone() });
+    }
+    None
 }
 
 /// Returns the type of an anonymous inode, such as `io_uring` for `anon_inode:[io_uring]`.
@@ -258,10 +251,20 @@ fn is_supported_device(device: Device) -> bool {
     !block && (major == 1 || terminal || (major, minor) == (10, 200))
 }
 
-fn deleted(process: &ProcessFacts, link: &str, bytes: Option<u64>) -> Option<Blocker> {
+/// Returns a blocker if a deleted file of `bytes` is too large. Only one in a volume or a host path
+/// has a size limit, because it can't be pre-copied.
+fn oversized_deleted_file(
+    process: &ProcessFacts,
+    link: &str,
+    storage: Storage,
+    bytes: u64,
+) -> Option<Blocker> {
     let limit_bytes = GHOST_FILE_BYTES_MAX;
+    if storage != Storage::Other || bytes <= limit_bytes {
+        return None;
+    }
+
     let path = PathBuf::from(link.strip_suffix(" (deleted)").unwrap_or(link));
-    let bytes = bytes.filter(|bytes| *bytes > limit_bytes)?;
     Some(Blocker::Deleted { process: process.name.clone(), path, bytes, limit_bytes })
 }
 
@@ -286,25 +289,31 @@ pub(super) struct UnlinkedBytes {
 
 /// Adds up the files without a name, counting each once.
 pub(super) fn unlinked_bytes(processes: &[ProcessFacts]) -> UnlinkedBytes {
-    let open = processes.iter().flat_map(|process| &process.descriptors);
-    let mapped = processes.iter().flat_map(|process| &process.mappings);
     // Key each file by its name, inode and storage, so that one that is open or mapped several
     // times counts once.
-    let open = open.map(|fd| ((&fd.link, fd.file.1, fd.storage), fd.deleted_bytes));
-    let files = open.chain(mapped.map(|m| ((&m.link, m.inode, m.storage), m.deleted_bytes)));
-    let sizes: BTreeMap<_, _> = files.filter_map(|(file, bytes)| Some((file, bytes?))).collect();
-    let mut sum = UnlinkedBytes::default();
+    let mut sizes = BTreeMap::new();
+    for fd in processes.iter().flat_map(|process| &process.descriptors) {
+        if let Some(bytes) = fd.deleted_bytes {
+            sizes.insert((&fd.link, fd.inode(), fd.storage), bytes);
+        }
+    }
+    for mapping in processes.iter().flat_map(|process| &process.mappings) {
+        if let Some(bytes) = mapping.deleted_bytes {
+            sizes.insert((&mapping.link, mapping.inode, mapping.storage), bytes);
+        }
+    }
 
-    for ((link, _, storage), bytes) in sizes {
+    let mut sum = UnlinkedBytes::default();
+    for ((link, _inode, storage), bytes) in sizes {
         // Large files are pre-copied. Small ones go into CRIU's images as ghost files.
         let is_large = bytes >= PRECOPIED_FILE_BYTES_MIN;
-        *match storage {
-            Storage::HugePages => &mut sum.huge_pages,
-            _ if is_shared_memory(link) => &mut sum.memory,
-            Storage::Tmpfs if is_large => &mut sum.memory,
-            Storage::WritableLayer if is_large => &mut sum.writable_layer,
-            Storage::Tmpfs | Storage::WritableLayer | Storage::Other => &mut sum.ghosts,
-        } += bytes;
+        match storage {
+            Storage::HugePages => sum.huge_pages += bytes,
+            _ if is_shared_memory(link) => sum.memory += bytes,
+            Storage::Tmpfs if is_large => sum.memory += bytes,
+            Storage::WritableLayer if is_large => sum.writable_layer += bytes,
+            Storage::Tmpfs | Storage::WritableLayer | Storage::Other => sum.ghosts += bytes,
+        }
     }
 
     sum
@@ -346,11 +355,9 @@ fn mapping_blocker(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker>
         Some(_) => None,
         // The file is already reported through its descriptor.
         None if process.descriptors.iter().any(|fd| fd.link == mapping.link) => None,
-        None => deleted(
-            process,
-            &mapping.link,
-            mapping.deleted_bytes.filter(|_| mapping.storage == Storage::Other),
-        ),
+        None => {
+            oversized_deleted_file(process, &mapping.link, mapping.storage, mapping.deleted_bytes?)
+        }
     }
 }
 
@@ -370,12 +377,12 @@ fn outside_peer(
     facts: &ContainerFacts,
     open: &BTreeSet<u64>,
 ) -> Option<Blocker> {
-    let socket = facts.unix.get(&fd.file.1)?;
+    let socket = facts.unix.get(&fd.inode())?;
     let peer = socket.peer.filter(|peer| !open.contains(peer))?;
 
     // Peer 0 means not accepted yet. If the listener is in the container, both ends are inside.
     let is_listener = |(inode, other): (&u64, &UnixSocket)| {
-        open.contains(inode) && other.waiting.contains(&fd.file.1)
+        open.contains(inode) && other.waiting.contains(&fd.inode())
     };
     if peer == 0 && facts.unix.iter().any(is_listener) {
         return None;
@@ -390,7 +397,7 @@ fn not_accepted(
     fd: &Descriptor,
     facts: &ContainerFacts,
 ) -> Option<Blocker> {
-    let waiting = facts.waiting.iter().find(|waiting| waiting.inode == fd.file.1)?;
+    let waiting = facts.waiting.iter().find(|waiting| waiting.inode == fd.inode())?;
     let address = waiting.address;
     let connections = waiting.connections;
     Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
@@ -402,7 +409,7 @@ fn not_accepted(
 /// A lock can belong to the container even if the kernel reports another PID as its holder: a
 /// flock(2) lock belongs to the open file description, which children keep after the locking
 /// process exits.
-fn locked(facts: &ContainerFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
+fn outside_locks(facts: &ContainerFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
     let fds = facts.processes.iter().flat_map(|process| &process.descriptors);
     let own: BTreeSet<&locks::LockEntry> = fds.flat_map(|fd| &fd.locks).collect();
 

@@ -165,7 +165,10 @@ pub(super) fn process(
         parent: number("PPid"),
         session: number("NSsid"),
         // `TracerPid` names a thread, or is 0 without a tracer.
-        tracer: Some(number("TracerPid")).filter(|thread| *thread != 0).map_or(0, process_of),
+        tracer: match number("TracerPid") {
+            0 => 0,
+            thread => process_of(thread),
+        },
         has_many_signals: has_many_signals(pid, &fields),
         open_files_max: open_files_max(&dir),
         bits32: is_32_bit(&proc_path),
@@ -249,9 +252,10 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for line in maps.lines() {
-        let Some((range, link)) = mapped(line) else { continue };
+        let Some((range, link)) = parse_if_may_block(line) else { continue };
 
-        // Different memfds or deleted files may have the same pathname.
+        // Different memfds or deleted files may have the same pathname. The device and the inode
+        // follow the range, the permissions and the offset.
         let mut columns = line.split(' ').skip(3);
         let device_and_inode = (columns.next(), columns.next());
         if !seen.insert((link, device_and_inode)) {
@@ -275,7 +279,7 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
 
 /// Returns the address range and pathname from a `maps` line, if the mapping could block a
 /// migration.
-fn mapped(line: &str) -> Option<(&str, &str)> {
+fn parse_if_may_block(line: &str) -> Option<(&str, &str)> {
     let range = line.split(' ').next()?;
     let link = line.splitn(6, ' ').nth(5)?.trim_start();
     let may_block = link.ends_with(" (deleted)")
@@ -331,11 +335,14 @@ mod tests {
     #[test]
     fn parses_maps_lines() {
         let ring = "7f00-7f01 rw-s 00000000 00:10 2057                       anon_inode:[io_uring]";
-        assert_eq!(mapped(ring), Some(("7f00-7f01", "anon_inode:[io_uring]")));
-        assert_eq!(mapped("7f00-7f01 r--p 00000000 fe:00 39      /usr/lib/libc.so.6"), None);
-        assert_eq!(mapped("7f00-7f01 rw-p 00000000 00:00 0 "), None);
+        assert_eq!(parse_if_may_block(ring), Some(("7f00-7f01", "anon_inode:[io_uring]")));
+        assert_eq!(
+            parse_if_may_block("7f00-7f01 r--p 00000000 fe:00 39      /usr/lib/libc.so.6"),
+            None
+        );
+        assert_eq!(parse_if_may_block("7f00-7f01 rw-p 00000000 00:00 0 "), None);
         let gone = "7f00-7f01 r--p 00000000 fe:00 39      /tmp/a b (deleted)";
-        assert_eq!(mapped(gone), Some(("7f00-7f01", "/tmp/a b (deleted)")));
+        assert_eq!(parse_if_may_block(gone), Some(("7f00-7f01", "/tmp/a b (deleted)")));
     }
 
     #[test]

@@ -39,10 +39,10 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
         return Ok(Some(blocker));
     }
 
+    // Any one of the processes that share an address space will do for the message.
+    let sharer = sharing_address_space(&pids).pop_last();
     let condition = ProcessCondition::SharedMemory;
-    Ok(sharing_address_space(&pids)
-        .pop_last()
-        .map(|pid| Blocker::Process { process: facts::name(pid), condition }))
+    Ok(sharer.map(|pid| Blocker::Process { process: facts::name(pid), condition }))
 }
 
 /// The part of [`inspect_frozen`] that protects CRIU from the container. It must be repeated once

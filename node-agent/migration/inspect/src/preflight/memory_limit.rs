@@ -108,17 +108,26 @@ fn evaluate(
         return None;
     }
 
-    // Find the children whose exit alone would end the excess, and whose parent is that large too,
-    // as after a fork.
-    let large_enough: Vec<_> =
-        processes.iter().filter(|process| process.bytes >= needed - limit).collect();
-    let mut children = large_enough
-        .iter()
-        .filter(|child| large_enough.iter().any(|parent| parent.pid == child.parent));
-    let may_pass =
-        children.next().is_some_and(|child| is_young(child.pid)) && children.next().is_none();
-
+    let culprit = only_child_causing(needed - limit, processes);
+    let may_pass = culprit.is_some_and(|child| is_young(child.pid));
     Some(Blocker::OverLimit { needed, limit, may_pass })
+}
+
+/// Returns the child whose exit alone would free `excess_bytes`, and whose parent is that large
+/// too, as after a fork. Returns `None` unless there is exactly one.
+fn only_child_causing(
+    excess_bytes: u64,
+    processes: &[RestoredProcess],
+) -> Option<&RestoredProcess> {
+    let large: Vec<&RestoredProcess> =
+        processes.iter().filter(|process| process.bytes >= excess_bytes).collect();
+    let mut children =
+        large.iter().copied().filter(|child| large.iter().any(|parent| parent.pid == child.parent));
+
+    match (children.next(), children.next()) {
+        (Some(only_child), None) => Some(only_child),
+        _ => None,
+    }
 }
 
 impl RestoredProcess {

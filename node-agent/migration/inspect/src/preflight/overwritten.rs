@@ -17,6 +17,9 @@ use super::facts;
 use super::report::Blocker;
 use crate::spec::DumpSpec;
 
+/// The kernel's `NAME_MAX`.
+const NAME_BYTES_MAX: usize = 255;
+
 /// Returns a blocker if a running or frozen container maps a file of its image that has been
 /// overwritten since. `upper_dir` is the overlayfs upper directory of the container's root.
 ///
@@ -25,19 +28,24 @@ use crate::spec::DumpSpec;
 pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result<Option<Blocker>> {
     let mut seen = BTreeSet::new();
     for pid in spec.freezer.pids().map_err(io::Error::other)? {
-        for vma in vmas::list_files(pid)?.into_iter().filter(|vma| seen.insert(vma.file)) {
+        for vma in vmas::list_files(pid)? {
+            // Mappings of the same open file need only one check.
+            if !seen.insert(vma.file) {
+                continue;
+            }
+
             let link = map_files_path(pid, Span { start: vma.start, end: vma.end });
             let Ok(path) = fs::read_link(&link) else { continue };
-            let verdict = is_overwritten(&vma, &path, spec, upper_dir);
-            if matches!(verdict, Ok(false)) {
+            let overwritten = is_overwritten(&vma, &path, spec, upper_dir);
+            if matches!(overwritten, Ok(false)) {
                 continue;
             }
 
             // A running process may have unmapped the file, and the kernel freed its structs. So
-            // trust a positive verdict, or an error, only if the mapping is still there.
+            // trust a "yes", or an error, only if the mapping is still there.
             let is_current = vmas::list_files(pid)?.contains(&vma)
                 && fs::read_link(link).is_ok_and(|now| now == path);
-            if is_current && verdict? {
+            if is_current && overwritten? {
                 return Ok(Some(Blocker::Overwritten { process: facts::name(pid), path }));
             }
         }
@@ -61,14 +69,17 @@ pub fn is_overwritten(
         return Ok(false);
     }
     // A file without a copy in the upper directory has never been changed.
-    let upper = match upper_dir.join(path.strip_prefix("/").unwrap_or(path)).symlink_metadata() {
+    let upper_path = upper_dir.join(path.strip_prefix("/").unwrap_or(path));
+    let upper = match upper_path.symlink_metadata() {
         Err(cause)
             if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
         {
             return Ok(false);
         }
         // With " (deleted)" appended, a name can be longer than that of any file.
-        Err(_) if path.file_name().is_some_and(|name| name.len() > 255) => return Ok(false),
+        Err(_) if path.file_name().is_some_and(|name| name.len() > NAME_BYTES_MAX) => {
+            return Ok(false);
+        }
         found => found?,
     };
 

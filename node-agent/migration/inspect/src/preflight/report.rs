@@ -331,24 +331,20 @@ impl Blocker {
     #[must_use]
     pub fn timeout(&self) -> Option<Duration> {
         use ProcessCondition::{
-            ClosedSender, DeferredHandshake, NoDescriptors, QueuedSignals, SharedMemory,
-            ZombiesInChroot,
+            AioPoll, ClosedSender, DeferredHandshake, EmptyDatagram, LinkableFile, NoDescriptors,
+            PartlyRead, QueuedSignals, SharedMemory, ZombiesInChroot,
         };
 
         match self {
             Self::InContainer { blocker, .. } => blocker.timeout(),
-            Self::Process { condition: NoDescriptors(_), .. } => Some(LOGIN_TIMEOUT),
-            Self::Process { condition: DeferredHandshake(_) | ClosedSender(_), .. } => {
-                Some(DEFERRED_HANDSHAKE_TIMEOUT)
-            }
-            Self::Process {
-                condition: SharedMemory | QueuedSignals(_) | ZombiesInChroot, ..
-            }
-            | Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
-            | Self::Process { condition: ProcessCondition::PartlyRead(_), .. }
-            | Self::Process { condition: ProcessCondition::AioPoll, .. }
-            | Self::Process { condition: ProcessCondition::EmptyDatagram(_), .. }
-            | Self::Process { condition: ProcessCondition::LinkableFile(_), .. }
+            Self::Process { condition, .. } => match condition {
+                NoDescriptors(_) => Some(LOGIN_TIMEOUT),
+                DeferredHandshake(_) | ClosedSender(_) => Some(DEFERRED_HANDSHAKE_TIMEOUT),
+                SharedMemory | QueuedSignals(_) | ZombiesInChroot | PartlyRead(_) | AioPoll
+                | EmptyDatagram(_) | LinkableFile(_) => Some(TRANSIENT_BLOCKER_TIMEOUT),
+                _ => None,
+            },
+            Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
             | Self::NotAccepted { .. }
             | Self::Entered { .. } => Some(TRANSIENT_BLOCKER_TIMEOUT),
             Self::OverLimit { may_pass: true, .. } => Some(FORK_TIMEOUT),

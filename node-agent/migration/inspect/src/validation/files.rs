@@ -46,13 +46,63 @@ struct NamedFile {
     mount: Option<u32>,
 }
 
+/// The paths that CRIU will open or bind.
+struct OpenedPaths {
+    /// By file ID.
+    named_files: BTreeMap<u32, NamedFile>,
+    socket_paths: BTreeSet<PathBuf>,
+}
+
 /// Validates that every open or mapped file is of an allowed kind, and that every path which CRIU
 /// will open stays inside the container.
-pub(super) fn check(
+pub(super) fn validate(
     images: &ImageDir<'_>,
     security: &RestoreSecurityContext,
     tree: &MountTree,
 ) -> Result<(), ImageValidationError> {
+    let OpenedPaths { mut named_files, socket_paths } = check_entries(images, security, tree)?;
+
+    let root_host_uid = root_host_uid(security);
+    for path in &socket_paths {
+        tree.check_socket(path, root_host_uid)?;
+    }
+
+    // Deleted files must be checked before the paths below, because this changes whether their last
+    // component may be a symlink.
+    if images.has("remap-fpath") {
+        for entry in images.read("remap-fpath")?.entries() {
+            check_deleted(images, &entry?, &mut named_files, tree)?;
+        }
+    }
+
+    let mut checked = BTreeSet::new();
+    for file in named_files.values() {
+        let is_followed = file.final_symlink == FinalSymlink::Followed;
+        let is_new = checked.insert((file.path.as_os_str(), is_followed));
+        if is_new {
+            tree.check_path(&file.path, file.final_symlink)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the host UID of the container's root user, which is 0 without a user namespace.
+fn root_host_uid(security: &RestoreSecurityContext) -> u32 {
+    for &[first_in_container, first_on_host, _count] in &security.ids {
+        if first_in_container == 0 {
+            return first_on_host;
+        }
+    }
+    0
+}
+
+/// Checks that each entry of `files.img` is of an allowed kind, and returns the paths that remain
+/// to be checked.
+fn check_entries(
+    images: &ImageDir<'_>,
+    security: &RestoreSecurityContext,
+    tree: &MountTree,
+) -> Result<OpenedPaths, ImageValidationError> {
     let mut named_files = BTreeMap::new();
     let mut socket_paths = BTreeSet::new();
     let mut memfd_ids = Vec::new();
@@ -88,28 +138,7 @@ pub(super) fn check(
         !memfd_ids.iter().any(|id| named_files.contains_key(id)),
         "duplicate file ID in files.img"
     );
-    // Each range is `[first ID in the container, first ID on the host, count]`.
-    let root_host_uid = security.ids.iter().find(|range| range[0] == 0).map_or(0, |range| range[1]);
-    for path in socket_paths.iter() {
-        tree.check_socket(path, root_host_uid)?;
-    }
-
-    // Deleted files must be checked before the paths below, because this changes whether their last
-    // component may be a symlink.
-    if images.has("remap-fpath") {
-        for entry in images.read("remap-fpath")?.entries() {
-            check_deleted(images, &entry?, &mut named_files, tree)?;
-        }
-    }
-
-    let mut seen = BTreeSet::new();
-    for file in named_files.values() {
-        let is_followed = file.final_symlink == FinalSymlink::Followed;
-        if seen.insert((file.path.as_os_str(), is_followed)) {
-            tree.check(&file.path, file.final_symlink)?;
-        }
-    }
-    Ok(())
+    Ok(OpenedPaths { named_files, socket_paths })
 }
 
 /// Adds a file that CRIU opens by path to `named`, under its file ID. Rejects one that would give
@@ -131,16 +160,17 @@ fn add_named_file(
 
     // Ignore `O_NOFOLLOW` in the file's flags: CRIU opens mapped files with different flags.
     let final_symlink = FinalSymlink::Followed;
-    // In protobuf's zigzag encoding, an even number is twice the ID. An odd one is negative, which
-    // means no mount.
-    let mount = file.zigzag_mount_id()?.filter(|number| number % 2 == 0);
-    let duplicate = named.insert(
-        file.id()?,
-        NamedFile { path, final_symlink, mount: mount.map(|number| number / 2) },
-    );
+    let mount = file.zigzag_mount_id()?.and_then(decode_mount_id);
+    let duplicate = named.insert(file.id()?, NamedFile { path, final_symlink, mount });
     require!(duplicate.is_none(), "duplicate file ID in files.img");
 
     Ok(())
+}
+
+/// In protobuf's zigzag encoding, an even number is twice the ID. An odd one is negative, which
+/// means no mount.
+fn decode_mount_id(zigzag: u32) -> Option<u32> {
+    zigzag.is_multiple_of(2).then_some(zigzag / 2)
 }
 
 /// Returns the path to which a Unix socket is bound, or `None` for an unnamed or abstract socket.
@@ -167,7 +197,7 @@ fn check_watches(inotify: &Inotify<'_>, tree: &MountTree) -> Result<(), ImageVal
         // CRIU writes this path with or without a leading slash. For a watched symlink, it opens
         // the symlink itself.
         let path: PathBuf = Path::new("/").join(path).components().collect();
-        tree.check(&path, FinalSymlink::NotFollowed)?;
+        tree.check_path(&path, FinalSymlink::NotFollowed)?;
     }
 
     Ok(())
@@ -184,22 +214,28 @@ fn check_deleted(
     tree: &MountTree,
 ) -> Result<(), ImageValidationError> {
     let id = entry.file_id()?;
-    let remap_id = entry.stand_in()?;
+    let stand_in_id = entry.stand_in()?;
     let named_file = |id| named.get(&id).ok_or(MalformedMessage::Incomplete);
     let NamedFile { path, mount, .. } = named_file(id)?;
 
+    // `check_path` returns the mount that the path leads to.
     let stand_in_mount = match entry.kind()? {
-        remap_kind::LINKED => tree.check(&named_file(remap_id)?.path, FinalSymlink::Followed)?,
-        remap_kind::GHOST => check_ghost(images, remap_id, path)
-            .and_then(|final_symlink| tree.check(path, final_symlink))?,
+        remap_kind::LINKED => {
+            tree.check_path(&named_file(stand_in_id)?.path, FinalSymlink::Followed)?
+        }
+        remap_kind::GHOST => {
+            let final_symlink = check_ghost(images, stand_in_id, path)?;
+            tree.check_path(path, final_symlink)?
+        }
         _procfs_remap => return Ok(()),
     };
     // The deleted file's recorded mount, its path and its stand-in must all agree on the mount.
     let is_on_same_mount = *mount == Some(stand_in_mount.id)
-        && tree.check(path, FinalSymlink::NotFollowed)?.id == stand_in_mount.id;
+        && tree.check_path(path, FinalSymlink::NotFollowed)?.id == stand_in_mount.id;
     require!(is_on_same_mount, "the mount ID of deleted file {path:?} does not match its path");
 
-    // If the name has been reused since, CRIU picks a different one.
+    // If the name has been reused since, CRIU picks a different one. So it doesn't follow a symlink
+    // that is there now.
     named.entry(id).and_modify(|file| file.final_symlink = FinalSymlink::NotFollowed);
     Ok(())
 }

@@ -18,6 +18,8 @@ use super::{ImageValidationError, failed, require};
 /// CRIU pads System V messages and semaphore values to a multiple of this size.
 const IPC_ALIGNMENT_BYTES: u64 = 8;
 
+const SEMAPHORE_VALUE_BYTES: u64 = 2;
+
 /// How protobuf entries and raw data alternate in an image.
 #[derive(Clone, Copy)]
 pub(super) enum Layout {
@@ -96,32 +98,33 @@ pub(super) fn check_image(
 
     match layout {
         Layout::Pages => {}
-        // `check_next` checks one entry, and returns false at the end of the image.
-        Layout::Entries(schema) => while image.check_next(schema)? {},
+        // `check_next_entry` returns false at the end of the image.
+        Layout::Entries(schema) => while image.check_next_entry(schema)? {},
         Layout::Queues(schema) => {
-            while image.check_next(schema)? {
-                let bytes = image.last::<QueuedData>()?.bytes()?;
+            while image.check_next_entry(schema)? {
+                let bytes = image.last_entry::<QueuedData>()?.bytes()?;
                 image.skip(bytes.into())?;
             }
         }
         Layout::Pagemap => {
-            image.check_next(&schema::PAGEMAP_HEAD)?;
-            while image.check_next(&schema::PAGEMAP)? {}
+            image.check_next_entry(&schema::PAGEMAP_HEAD)?;
+            while image.check_next_entry(&schema::PAGEMAP)? {}
         }
         Layout::TcpStream => {
-            image.check_next(&schema::TCP_STREAM)?;
+            image.check_next_entry(&schema::TCP_STREAM)?;
         }
         Layout::GhostFile => check_ghost_file(&mut image)?,
         Layout::Semaphores => {
-            while image.check_next(&schema::IPC_SEM)? {
-                let bytes = 2 * u64::from(image.last::<SemaphoreSet>()?.count()?);
+            while image.check_next_entry(&schema::IPC_SEM)? {
+                let count = u64::from(image.last_entry::<SemaphoreSet>()?.count()?);
+                let bytes = count * SEMAPHORE_VALUE_BYTES;
                 image.skip(bytes.next_multiple_of(IPC_ALIGNMENT_BYTES))?;
             }
         }
         Layout::MessageQueues => check_message_queues(&mut image)?,
         Layout::SharedMemory => {
-            while image.check_next(&schema::IPC_SHM)? {
-                let is_in_pagemap = image.last::<SharedMemory>()?.is_in_pagemap()? != 0;
+            while image.check_next_entry(&schema::IPC_SHM)? {
+                let is_in_pagemap = image.last_entry::<SharedMemory>()?.is_in_pagemap()? != 0;
                 require!(
                     is_in_pagemap,
                     "a shared memory segment is in an unsupported legacy format"
@@ -134,9 +137,11 @@ pub(super) fn check_image(
 }
 
 fn check_ghost_file(image: &mut EntryReader<'_>) -> Result<(), ImageValidationError> {
-    if image.check_next(&schema::GHOST_FILE)? && image.last::<GhostFile>()?.has_chunks()? != 0 {
-        while image.check_next(&schema::GHOST_CHUNK)? {
-            let bytes = image.last::<GhostChunk>()?.bytes()?;
+    if image.check_next_entry(&schema::GHOST_FILE)?
+        && image.last_entry::<GhostFile>()?.has_chunks()? != 0
+    {
+        while image.check_next_entry(&schema::GHOST_CHUNK)? {
+            let bytes = image.last_entry::<GhostChunk>()?.bytes()?;
             image.skip(bytes)?;
         }
     }
@@ -145,14 +150,14 @@ fn check_ghost_file(image: &mut EntryReader<'_>) -> Result<(), ImageValidationEr
 }
 
 fn check_message_queues(image: &mut EntryReader<'_>) -> Result<(), ImageValidationError> {
-    while image.check_next(&schema::IPC_MSG_QUEUE)? {
-        let count = image.last::<MessageQueue>()?.count()?;
+    while image.check_next_entry(&schema::IPC_MSG_QUEUE)? {
+        let count = image.last_entry::<MessageQueue>()?.count()?;
         for _message in 0..count {
             require!(
-                image.check_next(&schema::IPC_MSG)?,
+                image.check_next_entry(&schema::IPC_MSG)?,
                 "a message queue lacks some of its messages"
             );
-            let bytes = image.last::<QueuedData>()?.bytes()?;
+            let bytes = image.last_entry::<QueuedData>()?.bytes()?;
             image.skip(u64::from(bytes).next_multiple_of(IPC_ALIGNMENT_BYTES))?;
         }
     }
@@ -169,7 +174,7 @@ struct EntryReader<'a> {
 
 impl EntryReader<'_> {
     /// Reads and checks the next entry. Returns false at the end of the image.
-    fn check_next(&mut self, schema: &Schema) -> Result<bool, ImageValidationError> {
+    fn check_next_entry(&mut self, schema: &Schema) -> Result<bool, ImageValidationError> {
         if self.file.fill_buf().map_err(failed(self.path))?.is_empty() {
             return Ok(false);
         }
@@ -195,7 +200,7 @@ impl EntryReader<'_> {
     }
 
     /// Parses the entry that was read last.
-    fn last<'e, M: Message<'e>>(&'e self) -> Result<M, MalformedMessage> {
+    fn last_entry<'e, M: Message<'e>>(&'e self) -> Result<M, MalformedMessage> {
         RawMessage::parse(&self.entry).map(M::from_raw)
     }
 

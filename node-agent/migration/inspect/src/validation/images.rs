@@ -44,15 +44,14 @@ impl<'a> ImageDir<'a> {
                 "{name:?} is not a regular file"
             );
 
-            let image = name
-                .strip_suffix(".img")
-                .and_then(|image| Some((image.to_owned(), Layout::of(kind(image))?)));
-            require!(
-                image.is_some() || OWN_FILES.contains(&&*name),
-                "unsupported CRIU image type {name:?}"
-            );
-
-            layouts.extend(image);
+            if let Some(image_name) = name.strip_suffix(".img")
+                && let Some(layout) = Layout::of(image_type(image_name))
+            {
+                layouts.insert(image_name.to_owned(), layout);
+            } else {
+                let is_own_file = OWN_FILES.contains(&name.as_str());
+                require!(is_own_file, "unsupported CRIU image type {name:?}");
+            }
         }
 
         Ok(Self { dir, layouts, added_restrictions: BTreeSet::new() })
@@ -170,7 +169,7 @@ fn only_set_ids(cgroups: &Cgroups<'_>) -> Result<Cgroups<'static>, MalformedMess
 }
 
 /// Returns a CRIU image file's type: its name without the numeric suffix.
-fn kind(name: &str) -> &str {
+fn image_type(name: &str) -> &str {
     let numbered = name
         .rsplit_once('-')
         .filter(|(_, number)| number.bytes().all(|digit| digit.is_ascii_hexdigit()));

@@ -44,36 +44,35 @@ const ALLOWED_FLAGS: u64 = RESTRICTIONS
 type MountTable<'a> = BTreeMap<PathBuf, Mount<'a>>;
 
 /// Validates the mounts in the CRIU images, adds missing masked and read-only paths, and returns
-/// the container's mount tree.
+/// the container's mount tree. `namespace_id` is the mount namespace's ID in the images.
 pub(super) fn validate(
     images: &mut ImageDir<'_>,
     spec: &RestoreSpec,
     security: &RestoreSecurityContext,
-    namespace: u32,
+    namespace_id: u32,
 ) -> Result<MountTree, ImageValidationError> {
-    let image = images.read(&format!("mountpoints-{namespace}"))?;
+    let image = images.read(&format!("mountpoints-{namespace_id}"))?;
     let mut table = MountTable::new();
     for entry in image.entries() {
         let entry: Mount<'_> = entry?;
         let point = entry.point()?.to_owned();
-        let is_known = source(spec, &point).is_some()
+        let is_known = host_source(spec, &point).is_some()
             || security.kernel_mounts.contains_key(&point)
             || security.read_only_paths.contains(&point);
         require!(
             is_known,
             "the mount at {point:?} is not configured for the container on this node"
         );
-        require!(table.insert(point.clone(), entry).is_none(), "duplicate mount at {point:?}");
+        require!(!table.contains_key(&point), "duplicate mount at {point:?}");
+        table.insert(point, entry);
     }
 
     let added_restrictions = add_protective_mounts(&mut table, spec, security)?;
     let mut tree = MountTree::default();
     for (point, entry) in &table {
         let content = check_mount(&table, spec, security, point)?;
-        tree.mount(
-            MountEntry { id: entry.id()?, point: point.clone(), content },
-            entry.parent_id()?,
-        )?;
+        let mount = MountEntry { id: entry.id()?, point: point.clone(), content };
+        tree.mount(mount, entry.parent_id()?)?;
     }
 
     if !added_restrictions.is_empty() {
@@ -96,15 +95,16 @@ fn add_protective_mounts(
             continue;
         }
 
-        let (parent, path_in_parent) = parent(table, point)?;
-        // A read-only path is a read-only bind mount of itself. A masked path has a source on this
-        // node instead, which CRIU mounts as an external mount.
+        let (parent, path_in_parent) = parent_mount(table, point)?;
+        // A read-only path is a read-only bind mount of itself, from the parent's file system.
         let mut new_mount = parent.clone();
         let mut flags = parent.flags()? | libc::MS_RDONLY;
         new_mount.set_root(&path_in_parent);
 
-        if let Some(source) = source(spec, point) {
-            flags = open_source(source)?.1;
+        // A masked path has a source on this node instead, which CRIU mounts as an external mount.
+        if let Some(source) = host_source(spec, point) {
+            let (_, source_flags) = open_source(source)?;
+            flags = source_flags;
             new_mount.set_external_key(Some(mount_key(point).as_bytes()));
             new_mount.set_root(Path::new("/"));
             new_mount.set_kind(TMPFS);
@@ -146,43 +146,46 @@ fn check_mount(
 ) -> Result<MountContent, ImageValidationError> {
     let entry = &table[point];
     require!(
-        is_plain(entry)?,
+        has_only_allowed_options(entry)?,
         "the mount at {point:?} has options that are not allowed in containers"
     );
 
     let external_key = entry.external_key()?;
-    let (matches_config, content, required_flags) =
-        match (source(spec, point), security.kernel_mounts.get(point)) {
-            // The container's root.
-            (Some(source), _) if point == "/" => {
-                let (root, required_flags) = open_source(source)?;
-                let read_only = if security.read_only_root { libc::MS_RDONLY } else { 0 };
-                (external_key.is_none(), MountContent::Files(root), required_flags | read_only)
+    let matches_config;
+    let mut required_flags;
+    let content;
+    if let Some(source) = host_source(spec, point) {
+        let (root, source_flags) = open_source(source)?;
+        content = MountContent::Files(root);
+        required_flags = source_flags;
+        if point == "/" {
+            matches_config = external_key.is_none();
+            if security.read_only_root {
+                required_flags |= libc::MS_RDONLY;
             }
-            // A path that this node provides, which CRIU finds by its external key.
-            (Some(source), _) => {
-                let (root, required_flags) = open_source(source)?;
-                (
-                    external_key == Some(mount_key(point).as_bytes()),
-                    MountContent::Files(root),
-                    required_flags,
-                )
-            }
-            // A kernel file system such as `/proc`.
-            (None, Some(wanted)) => {
-                (is_fresh_instance(table, point, wanted)?, MountContent::Kernel, wanted.attributes)
-            }
-            // A read-only path within a kernel file system.
-            (None, None) => {
-                (is_bound_to_itself(table, point)?, MountContent::Kernel, libc::MS_RDONLY)
-            }
-        };
+        } else {
+            // CRIU finds a path that this node provides by its external key.
+            matches_config = external_key == Some(mount_key(point).as_bytes());
+        }
+    } else if let Some(wanted) = security.kernel_mounts.get(point) {
+        // A kernel file system such as `/proc`.
+        content = MountContent::Kernel;
+        required_flags = wanted.attributes;
+        matches_config = is_fresh_instance(table, point, wanted)?;
+    } else {
+        // A read-only path within a kernel file system.
+        content = MountContent::Kernel;
+        required_flags = libc::MS_RDONLY;
+        matches_config = is_bound_to_itself(table, point)?;
+    }
+
     require!(
         matches_config,
         "the mount at {point:?} does not match the one configured on this node"
     );
+    let missing_flags = required_flags & RESTRICTIONS & !entry.flags()?;
     require!(
-        required_flags & RESTRICTIONS & !entry.flags()? == 0,
+        missing_flags == 0,
         "the mount at {point:?} lacks a required flag (ro, nosuid, nodev or noexec)"
     );
 
@@ -190,7 +193,7 @@ fn check_mount(
 }
 
 /// Returns whether a mount has only allowed flags, and CRIU does nothing for it but mount it.
-fn is_plain(entry: &Mount<'_>) -> Result<bool, MalformedMessage> {
+fn has_only_allowed_options(entry: &Mount<'_>) -> Result<bool, MalformedMessage> {
     let flags = entry.flags()? & !libc::MS_PRIVATE;
     let Some(superblock_flags) = entry.superblock_flags()? else { return Ok(false) };
     let features = [
@@ -226,7 +229,7 @@ fn is_fresh_instance(
 /// Returns whether the mount at `point` is a bind mount of that same path in its parent mount.
 fn is_bound_to_itself(table: &MountTable<'_>, point: &Path) -> Result<bool, MalformedMessage> {
     let entry = &table[point];
-    let (parent, within) = parent(table, point)?;
+    let (parent, within) = parent_mount(table, point)?;
     let kind = parent.kind()?;
     Ok(entry.external_key()?.is_none()
         && parent.external_key()?.is_none()
@@ -237,7 +240,7 @@ fn is_bound_to_itself(table: &MountTable<'_>, point: &Path) -> Result<bool, Malf
 
 /// Returns the nearest ancestor mount of `point`, and the path of `point` within that mount's
 /// filesystem.
-fn parent<'t, 'a>(
+fn parent_mount<'t, 'a>(
     table: &'t MountTable<'a>,
     point: &Path,
 ) -> Result<(&'t Mount<'a>, PathBuf), MalformedMessage> {
@@ -250,7 +253,7 @@ fn parent<'t, 'a>(
 }
 
 /// Returns the host source path for a mount point in the container.
-fn source<'s>(spec: &'s RestoreSpec, point: &Path) -> Option<&'s Path> {
+fn host_source<'s>(spec: &'s RestoreSpec, point: &Path) -> Option<&'s Path> {
     if point == "/" {
         return Some(&spec.root);
     }

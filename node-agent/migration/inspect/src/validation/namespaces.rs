@@ -70,38 +70,28 @@ impl fmt::Display for Namespace {
 }
 
 /// Validates the namespaces of all processes in the CRIU images and returns the ID of the mount
-/// namespace.
+/// namespace. `shares` is what the container shares with its task's main container, and
+/// `assigned_id_map` the UID and GID map that this node gives it.
 pub(super) fn validate(
     images: &mut ImageDir<'_>,
     shares: Option<SharedNamespaces>,
-    ids: &[[u32; 3]],
+    assigned_id_map: &[[u32; 3]],
     processes: &[DumpedProcess],
 ) -> Result<u32, ImageValidationError> {
     let (init, other_processes) = processes.split_first().ok_or(MalformedMessage::Corrupt)?;
-    let inventory = images.read("inventory")?;
-    let init_ids = images.read(&format!("ids-{}", init.pid))?;
-    let inventory: Inventory<'_> = inventory.first()?;
-    let init_ids: NamespaceIds<'_> = init_ids.first()?;
+    let inventory_image = images.read("inventory")?;
+    let init_ids_image = images.read(&format!("ids-{}", init.pid))?;
+    let inventory: Inventory<'_> = inventory_image.first()?;
+    let init_ids: NamespaceIds<'_> = init_ids_image.first()?;
+
     check_inventory(&inventory)?;
     check_own_namespaces(&init_ids, &inventory.criu_namespaces()?, shares)?;
-
-    // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns`
-    // image for it.
-    // A container that shares its task's PID namespace must join it, and can't have PID 1. Any
-    // other must create its own.
-    let shares_pids = shares == Some(SharedNamespaces::Processes);
-    let joins_existing = images.has(&format!("pidns-{}", Namespace::Pid.required_id(&init_ids)?));
-    require!(
-        joins_existing == shares_pids && (init.pid != 1) == shares_pids,
-        "the PID namespace in the CRIU images does not match the container's \
-         shareProcessNamespace setting"
-    );
-
-    for process in other_processes.iter() {
-        check_same(images, process, &init_ids)?;
+    check_pid_namespace(images, init, &init_ids, shares)?;
+    for process in other_processes {
+        check_in_init_namespaces(images, process, &init_ids)?;
     }
+    check_id_maps(images, Namespace::User.required_id(&init_ids)?, assigned_id_map)?;
 
-    check_id_maps(images, Namespace::User.required_id(&init_ids)?, ids)?;
     Ok(Namespace::Mount.required_id(&init_ids)?)
 }
 
@@ -143,7 +133,34 @@ fn check_own_namespaces(
     Ok(())
 }
 
-fn check_same(
+/// Requires that CRIU joins the task's PID namespace if the container shares it, and otherwise
+/// creates a new one.
+fn check_pid_namespace(
+    images: &ImageDir<'_>,
+    init: &DumpedProcess,
+    init_ids: &NamespaceIds<'_>,
+    shares: Option<SharedNamespaces>,
+) -> Result<(), ImageValidationError> {
+    // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns`
+    // image for it.
+    let creates_new = init.pid == 1;
+    let joins_existing = images.has(&format!("pidns-{}", Namespace::Pid.required_id(init_ids)?));
+
+    let matches_setting = if shares == Some(SharedNamespaces::Processes) {
+        joins_existing && !creates_new
+    } else {
+        creates_new && !joins_existing
+    };
+    require!(
+        matches_setting,
+        "the PID namespace in the CRIU images does not match the container's \
+         shareProcessNamespace setting"
+    );
+
+    Ok(())
+}
+
+fn check_in_init_namespaces(
     images: &ImageDir<'_>,
     DumpedProcess { pid, threads }: &DumpedProcess,
     own: &NamespaceIds<'_>,

@@ -47,6 +47,11 @@ pub(super) enum FinalSymlink {
     NotFollowed,
 }
 
+struct ExistingFile {
+    owner_uid: u32,
+    symlink_target: Option<PathBuf>,
+}
+
 impl MountTree {
     /// Adds a mount to the container's mount tree. It must sit on top of whatever is mounted at its
     /// path, because a masking mount that is itself covered by `/proc` would hide nothing.
@@ -56,8 +61,8 @@ impl MountTree {
         parent: u32,
     ) -> Result<(), ImageValidationError> {
         let point = &mount.point;
-        let is_on_top =
-            point.as_os_str() == "/" || self.check(point, FinalSymlink::Followed)?.id == parent;
+        let is_on_top = point.as_os_str() == "/"
+            || self.check_path(point, FinalSymlink::Followed)?.id == parent;
         let is_unique = self.0.iter().all(|other| other.id != mount.id);
         require!(
             is_on_top && is_unique,
@@ -69,23 +74,25 @@ impl MountTree {
 
     /// Validates that a path from the CRIU images stays inside the container, and returns the mount
     /// that contains it. The file need not exist.
-    pub(super) fn check(
+    pub(super) fn check_path(
         &self,
         path: &Path,
         final_symlink: FinalSymlink,
     ) -> Result<&MountEntry, ImageValidationError> {
         let bytes = path.as_os_str().as_bytes();
         // Submounts come after their parents, so the last match is the innermost mount.
-        let found = self
+        let innermost = self
             .0
             .iter()
             .rev()
             .find_map(|mount| Some((mount, strip_mount_point(bytes, &mount.point)?)));
-
-        let Some((mount, path_in_mount)) = found.filter(|_| is_normalized(bytes)) else {
-            return Err(ImageValidationError::Forbidden(format!(
-                "{path:?} is not a normalized absolute path in the container"
-            )));
+        let (mount, path_in_mount) = match innermost {
+            Some(found) if is_normalized(bytes) => found,
+            _ => {
+                return Err(ImageValidationError::Forbidden(format!(
+                    "{path:?} is not a normalized absolute path in the container"
+                )));
+            }
         };
 
         let has_link = match &mount.content {
@@ -117,10 +124,26 @@ impl MountTree {
         path: &Path,
         root_uid: u32,
     ) -> Result<(), ImageValidationError> {
+        let (dir, symlink_owners) = self.resolve_socket_dir(path)?;
+        let dir_owner = self.stat(&dir)?.map(|file| file.owner_uid);
+        let is_allowed = symlink_owners
+            .into_iter()
+            .all(|symlink_owner| symlink_owner == root_uid || Some(symlink_owner) == dir_owner);
+        require!(
+            is_allowed,
+            "a non-root user's symlink redirects socket {path:?} to {dir:?}, which that user does \
+             not own"
+        );
+
+        Ok(())
+    }
+
+    /// Resolves the directory of the socket at `path` one component at a time, as the kernel would.
+    /// Returns that directory, and the owner of each symlink on the way.
+    fn resolve_socket_dir(&self, path: &Path) -> Result<(PathBuf, Vec<u32>), ImageValidationError> {
         let reversed_components =
             |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
-        // Resolve the socket's directory one component at a time, as the kernel would, and note who
-        // owns each symlink on the way.
+
         let mut remaining = reversed_components(path.parent().unwrap_or(path));
         let mut dir = PathBuf::new();
         let mut symlink_owners = Vec::new();
@@ -131,44 +154,35 @@ impl MountTree {
                 _ => dir.push(name),
             }
 
-            if let Some((owner_uid, Some(target))) = self.owner_and_target(&dir)? {
+            if let Some(ExistingFile { owner_uid, symlink_target: Some(target) }) =
+                self.stat(&dir)?
+            {
                 require!(
                     symlink_owners.len() < SYMLINKS_MAX,
                     "too many levels of symlinks in socket path {path:?}"
                 );
                 symlink_owners.push(owner_uid);
+                // Continue with the symlink's target in place of its name.
                 dir.pop();
                 remaining.extend(reversed_components(&target));
             }
         }
 
-        let owner_uid = self.owner_and_target(&dir)?.map(|found| found.0);
-        let is_allowed = symlink_owners
-            .into_iter()
-            .all(|symlink_owner| symlink_owner == root_uid || Some(symlink_owner) == owner_uid);
-        require!(
-            is_allowed,
-            "a non-root user's symlink redirects socket {path:?} to {dir:?}, which that user does \
-             not own"
-        );
-
-        Ok(())
+        Ok((dir, symlink_owners))
     }
 
-    /// Returns the owner of an existing file and, if it is a symlink, its target.
-    fn owner_and_target(
-        &self,
-        path: &Path,
-    ) -> Result<Option<(u32, Option<PathBuf>)>, ImageValidationError> {
-        let mount = self.check(path, FinalSymlink::NotFollowed)?;
+    /// Validates `path` and looks it up, without following a final symlink. Returns `None` if it
+    /// doesn't exist, or is on a kernel file system.
+    fn stat(&self, path: &Path) -> Result<Option<ExistingFile>, ImageValidationError> {
+        let mount = self.check_path(path, FinalSymlink::NotFollowed)?;
         let MountContent::Files(root) = &mount.content else { return Ok(None) };
         let rest = strip_mount_point(path.as_os_str().as_bytes(), &mount.point).unwrap_or_default();
-        let target = readlinkat(root, rest, [])
+        let symlink_target = readlinkat(root, rest, [])
             .ok()
             .map(|target| OsStr::from_bytes(target.as_bytes()).into());
         Ok(statat(root, rest, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH)
             .ok()
-            .map(|stat| (stat.st_uid, target)))
+            .map(|stat| ExistingFile { owner_uid: stat.st_uid, symlink_target }))
     }
 }
 
@@ -227,7 +241,7 @@ mod tests {
         tree.mount(MountEntry { id: 2, point: "/proc".into(), content: MountContent::Kernel }, 1)
             .unwrap();
 
-        let passes = |path: &str| tree.check(path.as_ref(), FinalSymlink::Followed).is_ok();
+        let passes = |path: &str| tree.check_path(path.as_ref(), FinalSymlink::Followed).is_ok();
         for good in ["/", "/gone/x", "/proc", "/proc/1/fd", "/proc/1/task/1/stat", "/root"] {
             assert!(passes(good), "{good}");
         }
@@ -247,6 +261,6 @@ mod tests {
             assert!(!passes(bad), "{bad}");
         }
 
-        assert!(tree.check("/process".as_ref(), FinalSymlink::NotFollowed).is_ok());
+        assert!(tree.check_path("/process".as_ref(), FinalSymlink::NotFollowed).is_ok());
     }
 }

@@ -37,21 +37,23 @@ pub(super) fn validate(
     for entry in images.read("pstree")?.entries() {
         let entry: Process<'_> = entry?;
         let pid = entry.pid()?;
-        let tids = entry.threads().collect::<Result<Vec<_>, _>>()?;
-        let mut threads = Vec::from_iter(validate_thread(images, security, pid, pid)?);
+        let listed_tids = entry.threads().collect::<Result<Vec<_>, _>>()?;
+        let main_thread = validate_thread(images, security, pid, pid)?;
 
         // A zombie's thread list contains no meaningful TID.
-        let tids = if threads.is_empty() { vec![pid] } else { tids };
-        // Only the first process may lack a parent. The main thread must come first, and no TID may
-        // be used twice.
-        let is_in_tree = (entry.parent()? == 0) == processes.is_empty()
-            && tids.first() == Some(&pid)
-            && tids.iter().all(|tid| seen_tids.insert(*tid));
+        let is_zombie = main_thread.is_none();
+        let tids = if is_zombie { vec![pid] } else { listed_tids };
+
+        let is_first_process = processes.is_empty();
+        let lacks_parent = entry.parent()? == 0;
+        let starts_with_main_thread = tids.first() == Some(&pid);
+        let has_unique_tids = tids.iter().all(|tid| seen_tids.insert(*tid));
         require!(
-            is_in_tree,
+            lacks_parent == is_first_process && starts_with_main_thread && has_unique_tids,
             "process {pid} has an invalid parent or thread list in the process tree"
         );
 
+        let mut threads = Vec::from_iter(main_thread);
         for tid in &tids[1..] {
             threads.extend(validate_thread(images, security, pid, *tid)?);
         }
@@ -76,11 +78,11 @@ fn validate_thread(
         if task.state()? == ZOMBIE {
             return Ok(None);
         }
-        check_task(&task, security, pid)?;
+        check_process_settings(&task, security, pid)?;
     }
 
     let registers = core.registers()?.ok_or(MalformedMessage::Incomplete)?;
-    check_registers(&registers, pid)?;
+    check_cpu_has_registers(&registers, pid)?;
     let instruction_pointer = registers.general()?.instruction_pointer()?;
 
     let thread = core.thread()?;
@@ -89,9 +91,9 @@ fn validate_thread(
 
     // CRIU registers a thread's rseq(2) area while the thread has all capabilities and no seccomp
     // filter, so the filter can't forbid it. Address 0 means that there is no such area.
-    let rseq = thread.rseq()?.unwrap_or_default().address()?;
+    let uses_rseq = thread.rseq()?.unwrap_or_default().address()? != 0;
     require!(
-        rseq == 0 || security.allows_rseq,
+        !uses_rseq || security.allows_rseq,
         "process {pid} uses rseq, which needs `securityContext.allowRseq`"
     );
     check_credentials(&thread.credentials()?, security, pid)?;
@@ -101,7 +103,10 @@ fn validate_thread(
 
 /// Rejects a thread with values in registers that this CPU lacks. CRIU would drop them, and the
 /// program, which has ignored its CPU baseline, would crash.
-fn check_registers(registers: &Registers<'_>, pid: u32) -> Result<(), ImageValidationError> {
+fn check_cpu_has_registers(
+    registers: &Registers<'_>,
+    pid: u32,
+) -> Result<(), ImageValidationError> {
     let has_avx = is_x86_feature_detected!("avx");
     let has_avx_512 = is_x86_feature_detected!("avx512f");
     if has_avx && has_avx_512 {
@@ -128,7 +133,7 @@ fn is_used(mut registers: impl Iterator<Item = Result<u64, MalformedMessage>>) -
     registers.any(|word| word != Ok(0))
 }
 
-fn check_task(
+fn check_process_settings(
     task: &Task<'_>,
     security: &RestoreSecurityContext,
     pid: u32,
@@ -168,8 +173,9 @@ fn check_credentials(
     ];
     for id in ids.into_iter().chain(credentials.groups()) {
         let id = id?;
-        let is_mapped =
-            security.ids.iter().any(|[first, _, count]| id >= *first && id - first < *count);
+        let is_mapped = security.ids.iter().any(|&[first_inside, _first_on_host, count]| {
+            id >= first_inside && id - first_inside < count
+        });
         require!(
             is_mapped,
             "process {pid} has UID or GID {id}, which is not mapped in the container"

@@ -33,13 +33,14 @@ pub(super) fn ensure_filters(
     let image = images.read("seccomp")?;
     let list: Seccomp<'_> = image.first()?;
     let filters = list.filters().collect::<Result<Vec<_>, _>>()?;
-    let mut chains = FilterChains { is_unused: vec![true; filters.len()], filters, required };
-    for process in processes.iter() {
+    let dumped_count = filters.len();
+    let mut chains = FilterChains { is_unused: vec![true; dumped_count], filters, required };
+    for process in processes {
         chains.ensure_process(process)?;
     }
 
-    // `is_unused` keeps the original length, so equal lengths mean that nothing was added.
-    if chains.filters.len() == chains.is_unused.len() {
+    let has_added_filters = chains.filters.len() > dumped_count;
+    if !has_added_filters {
         return Ok(());
     }
 
@@ -87,20 +88,21 @@ impl FilterChains<'_> {
         Ok(())
     }
 
-    /// Adds any of this node's seccomp filters that are missing from the thread's filter chain,
-    /// which starts at index `first`.
-    /// Each filter in the chain must have exactly `flags`, apart from `FLAG_LOG`.
+    /// Adds any of this node's seccomp filters that are missing from a thread's chain: the linked
+    /// list of its filters, from the oldest, at index `first`, to the newest. Each filter in the
+    /// chain must have exactly `flags`, apart from `FLAG_LOG`.
     fn add_missing(&mut self, first: usize, flags: u32) -> Result<(), ImageValidationError> {
         let mut missing: Vec<_> = self.required.iter().collect();
         let mut next = Some(first);
-        while let Some(at) = next {
-            // Marking each filter as used also rules out a cycle.
+        while let Some(index) = next {
             require!(
-                self.is_unused.get_mut(at).is_some_and(std::mem::take),
+                self.is_unused.get(index) == Some(&true),
                 "a seccomp filter chain refers to a missing or already used filter"
             );
+            // Marking each filter as used also rules out a cycle.
+            self.is_unused[index] = false;
 
-            let filter = &self.filters[at];
+            let filter = &self.filters[index];
             require!(filter.flags()? & !FLAG_LOG == flags, "a seccomp filter has invalid flags");
 
             let program = filter.program()?;
@@ -109,13 +111,13 @@ impl FilterChains<'_> {
         }
 
         for program in missing {
-            let next = u32::try_from(self.filters.len()).map_err(|_| MalformedMessage::Corrupt)?;
-
             // The new filter takes the oldest filter's index, so the thread's own image needs no
-            // change.
+            // change. The oldest moves to the end of the list.
+            let end_index =
+                u32::try_from(self.filters.len()).map_err(|_| MalformedMessage::Corrupt)?;
             let mut filter = SeccompFilter::default();
             filter.set_program(program);
-            filter.set_next(Some(next));
+            filter.set_next(Some(end_index));
             filter.set_flags(flags);
             let oldest = std::mem::replace(&mut self.filters[first], filter);
             self.filters.push(oldest);

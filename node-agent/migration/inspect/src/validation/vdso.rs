@@ -35,42 +35,43 @@ pub(super) fn check(
     handler_returns: &HandlerReturns,
 ) -> Result<(), ImageValidationError> {
     let pid = process.pid;
+    let return_addresses = handler_returns.get(&pid);
+
     // Start with every address at which the process may resume, and cross off those in mappings
-    // that survive the restore.
-    let mut stranded: BTreeSet<u64> =
+    // that the restore preserves.
+    let mut lost_addresses: BTreeSet<u64> =
         process.threads.iter().map(|thread| thread.instruction_pointer).collect();
-    stranded.extend(handler_returns.get(&pid).into_iter().flatten());
+    lost_addresses.extend(return_addresses.into_iter().flatten());
 
     for mapping in images.read(&format!("mm-{pid}"))?.first::<Memory>()?.mappings() {
         let mapping = mapping?;
         let start = mapping.start()?;
         let end = mapping.end()?;
-        let in_mapping: Vec<u64> = stranded.range(start..end.max(start)).copied().collect();
+        let in_mapping: Vec<u64> = lost_addresses.range(start..end.max(start)).copied().collect();
 
         if mapping.status()? & mapping_status::VDSO != 0 {
-            let vdso = read(images, pid, start, end.wrapping_sub(start))?;
-            let is_harmless =
-                |vdso: &[u8]| symbols_in_bounds(vdso) == Some(true) || is_host_vdso(vdso);
+            let vdso = read_dumped_memory(images, pid, start, end.wrapping_sub(start))?;
             require!(vdso.as_deref().is_some_and(is_harmless), "process {pid} has a modified vDSO");
-            // An address in the vDSO survives only if this kernel has the identical vDSO.
+
+            // An address in the vDSO is preserved only if this kernel has the identical vDSO.
             if in_mapping.is_empty() || !vdso.as_deref().is_some_and(is_host_vdso) {
                 continue;
             }
         }
 
         for address in in_mapping {
-            stranded.remove(&address);
+            lost_addresses.remove(&address);
         }
     }
 
     // A thread outside of all mappings is in the vDSO of an earlier restore, which CRIU omits.
     require!(
-        handler_returns.get(&pid).is_none_or(|returns| returns.is_disjoint(&stranded)),
+        return_addresses.is_none_or(|addresses| addresses.is_disjoint(&lost_addresses)),
         "a signal handler of process {pid} may return into a vDSO that this kernel lacks: try \
          again later or on a node with the same kernel, or restart the task"
     );
     require!(
-        stranded.is_empty(),
+        lost_addresses.is_empty(),
         "process {pid} was frozen inside a vDSO that this kernel lacks: try again, after SIGCONT \
          if it is stopped"
     );
@@ -79,7 +80,7 @@ pub(super) fn check(
 
 /// Reads a range of a dumped process's memory, if the CRIU images contain all of it. Pages that are
 /// adjacent in memory are also contiguous in CRIU's pages file.
-fn read(
+fn read_dumped_memory(
     images: &ImageDir<'_>,
     pid: u32,
     start: u64,
@@ -97,9 +98,11 @@ fn read(
             let run_start = run.start()?;
             let pages = run.count()?.max(run.legacy_count()?);
             let run_end = run_start.saturating_add(pages.saturating_mul(PAGE_BYTES));
-            file_offset = file_offset.saturating_add(run_end.min(start).saturating_sub(run_start));
-            present_bytes =
-                present_bytes.saturating_add(run_end.min(end).saturating_sub(run_start.max(start)));
+
+            let bytes_below = run_end.min(start).saturating_sub(run_start);
+            let bytes_inside = run_end.min(end).saturating_sub(run_start.max(start));
+            file_offset = file_offset.saturating_add(bytes_below);
+            present_bytes = present_bytes.saturating_add(bytes_inside);
         }
     }
 
@@ -108,13 +111,15 @@ fn read(
     }
 
     let mut memory = vec![0; usize::try_from(bytes).map_err(|_| MalformedMessage::Corrupt)?];
-    images.read_at(
-        &format!("pages-{}", pagemap.first::<PagemapHead>()?.pages_id()?),
-        file_offset,
-        &mut memory,
-    )?;
+    let pages_id = pagemap.first::<PagemapHead>()?.pages_id()?;
+    images.read_at(&format!("pages-{pages_id}"), file_offset, &mut memory)?;
 
     Ok(Some(memory))
+}
+
+/// Returns whether CRIU can patch this dumped vDSO without writing outside of it.
+fn is_harmless(vdso: &[u8]) -> bool {
+    symbols_in_bounds(vdso) == Some(true) || is_host_vdso(vdso)
 }
 
 /// Returns whether all function symbols point inside the vDSO, or `None` if it is malformed.

@@ -39,29 +39,27 @@ pub(super) fn find_violation(
         return Ok(Some(format!("the container is in the host namespace {shared}")));
     }
 
-    if [&container.users, &container.groups]
-        .iter()
-        .any(|map| map.0.iter().any(|range| !security_context.ids.contains(range)))
-    {
+    let mut mapped_ranges = container.users.0.iter().chain(&container.groups.0);
+    if mapped_ranges.any(|range| !security_context.ids.contains(range)) {
         return Ok(Some(
             "the container maps user or group IDs that are not allocated to it".to_owned(),
         ));
     }
 
+    // `inspect_each` is used for its threads and its timeout. Nothing is recorded.
     let check_process = |process: &Process, _: &mut Snapshot| {
         let found =
             process_violation(&ProcDir::of(process.pid)?, &container_namespaces, security_context)?;
         Ok(found.map(|violation| format!("process {} {violation}", process.id)))
     };
-    let violations =
+    let process_violations =
         inspect_each(container, &container.processes, &mut Snapshot::default(), check_process)?;
     let mountinfo = crate::proc::mountinfo(container.init)?;
 
-    Ok(violations
-        .into_iter()
-        .flatten()
-        .next()
-        .or_else(|| mount_violation(&mountinfo, security_context, mounts)))
+    if let Some(violation) = process_violations.into_iter().flatten().next() {
+        return Ok(Some(violation));
+    }
+    Ok(mount_violation(&mountinfo, security_context, mounts))
 }
 
 fn namespaces(dir: &ProcDir) -> io::Result<Vec<String>> {
@@ -92,18 +90,22 @@ fn thread_violation(
 ) -> Option<&'static str> {
     // The status shows host IDs. The subtraction wraps for an ID below the range.
     let is_granted = |id: u32| {
-        security_context.ids.iter().any(|&[_, first, count]| id.wrapping_sub(first) < count)
+        security_context
+            .ids
+            .iter()
+            .any(|&[_first_inside, first_on_host, count]| id.wrapping_sub(first_on_host) < count)
     };
     let mut ids = ["Uid", "Gid", "Groups"]
         .into_iter()
         .flat_map(|name| status.get(name).split_ascii_whitespace());
-
-    if !ids.all(|id| id.parse().is_ok_and(is_granted)) {
-        Some("has a user or group ID outside the container's range")
-    } else if !CAPABILITY_SETS
+    let has_only_granted_ids = ids.all(|id| id.parse().is_ok_and(is_granted));
+    let has_only_granted_capabilities = CAPABILITY_SETS
         .iter()
-        .all(|set| status.bits(set).is_ok_and(|bits| bits & !security_context.capabilities == 0))
-    {
+        .all(|set| status.bits(set).is_ok_and(|bits| bits & !security_context.capabilities == 0));
+
+    if !has_only_granted_ids {
+        Some("has a user or group ID outside the container's range")
+    } else if !has_only_granted_capabilities {
         Some("has capabilities that the container was not granted")
     } else if security_context.no_new_privileges && status.get("NoNewPrivs") != "1" {
         Some("can gain privileges (no_new_privs is not set)")
@@ -148,8 +150,13 @@ fn mount_violation(
         }
     }
 
-    let visible = security_context.masked_paths.iter().find(|path| !mounted.contains_key(*path))?;
-    Some(format!("masked path {} is visible", visible.display()))
+    for path in &security_context.masked_paths {
+        if !mounted.contains_key(path) {
+            return Some(format!("masked path {} is visible", path.display()));
+        }
+    }
+
+    None
 }
 
 #[cfg(test)]

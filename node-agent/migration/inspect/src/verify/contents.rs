@@ -87,8 +87,8 @@ impl ContentChecksums {
         let mut pass =
             ChecksumPass { side: container.side, contents: &mut self, seen: BTreeSet::new() };
         for &process in &container.processes {
-            pass.memory(process)?;
-            pass.descriptors(process)?;
+            pass.add_memory(process)?;
+            pass.add_descriptors(process)?;
         }
         Ok(self)
     }
@@ -104,26 +104,28 @@ pub fn has_contents(images: &Path) -> bool {
 
 impl ChecksumPass<'_> {
     /// Checksums all of a process's memory, except for mappings that the kernel owns.
-    fn memory(&mut self, process: Process) -> io::Result<()> {
+    fn add_memory(&mut self, process: Process) -> io::Result<()> {
         let name = format!("the memory of process {}", process.id);
         let pid = process.pid;
         self.contents.sums.add_item(&name, String::new())?;
 
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let mut private_pages = Ranges::new();
-        for mapping in parse(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
+        for mapping in parse_smaps(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
             let MapsLine { span, permissions, .. } = mapping.line;
             // Only the source guesses what is a vDSO left from an earlier restore. The target uses
             // the source's list of skipped ranges.
             let is_vdso =
                 self.side == Side::Source && may_be_old_vdso(permissions, mapping.line.name, span);
+            let is_shared = permissions.ends_with('s');
+
             if mapping.belongs_to_kernel() || is_vdso {
                 self.contents.skipped.push((process.id, span.start, span.end));
-            } else if permissions.ends_with('s') {
-                self.shared(&name, pid, &mapping)?;
+            } else if is_shared {
+                self.add_shared_mapping(&name, pid, &mapping)?;
             } else {
-                // The flag `ht` marks huge pages (hugetlbfs).
-                if mapping.line.has_file() && !mapping.has_flag("ht") {
+                let is_hugetlb = mapping.has_flag("ht");
+                if mapping.line.has_file() && !is_hugetlb {
                     add_file_data(pid, &mapping, &mut private_pages)?;
                 }
                 if mapping.is_populated {
@@ -137,10 +139,15 @@ impl ChecksumPass<'_> {
             private_pages.remove(Span { start, end });
         }
 
+        self.add_pages(&name, pid, &private_pages)
+    }
+
+    /// Checksums `pages` of the process with host PID `pid`, as part of the item `name`.
+    fn add_pages(&mut self, name: &str, pid: i32, pages: &Ranges) -> io::Result<()> {
         let mut add =
-            |batch: PageBatch<'_>| self.contents.sums.add(&name, batch.address, batch.bytes);
+            |batch: PageBatch<'_>| self.contents.sums.add(name, batch.address, batch.bytes);
         // Unreadable pages, such as those beyond the end of a file, count as zeros.
-        match read_pages(pid, &private_pages, &Ranges::new(), &mut add) {
+        match read_pages(pid, pages, &Ranges::new(), &mut add) {
             Ok(_) => Ok(()),
             Err(
                 PageReadError::Process { cause, .. }
@@ -152,7 +159,12 @@ impl ChecksumPass<'_> {
 
     /// Checksums a shared mapping by reading its backing file, because a process's page tables show
     /// only the pages that the process has touched.
-    fn shared(&mut self, name: &str, pid: i32, mapping: &Mapping<'_>) -> io::Result<()> {
+    fn add_shared_mapping(
+        &mut self,
+        name: &str,
+        pid: i32,
+        mapping: &Mapping<'_>,
+    ) -> io::Result<()> {
         let MapsLine { span, offset, .. } = mapping.line;
         let Some(file) = self.open_unlinked(&mapping.file_path(pid), offset, span.bytes())? else {
             return Ok(());
@@ -166,7 +178,7 @@ impl ChecksumPass<'_> {
         )
     }
 
-    fn descriptors(&mut self, process: Process) -> io::Result<()> {
+    fn add_descriptors(&mut self, process: Process) -> io::Result<()> {
         let mut fds = ProcDir::of(process.pid)?.subdir("fd")?.numeric_entries()?;
         fds.sort_unstable();
         for fd in fds {
@@ -233,7 +245,7 @@ fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Res
     })
 }
 
-fn parse(smaps: &str) -> Vec<Mapping<'_>> {
+fn parse_smaps(smaps: &str) -> Vec<Mapping<'_>> {
     const SIZES: [&str; 4] = ["Rss", "Swap", "Private_Hugetlb", "Shared_Hugetlb"];
 
     let mut all: Vec<Mapping<'_>> = Vec::new();

@@ -26,25 +26,28 @@ pub(super) fn reopen(expected: &Snapshot, container: &Container) {
             .value(Row::Descriptors, subject, Property::Object)
             .is_some_and(|path| path.starts_with('/'))
     };
-    let shared_fifos =
-        expected.facts(Row::Descriptors).filter(|fact| fact.property == Property::FirstDescriptor);
-    let shared_fifos: BTreeSet<&str> = shared_fifos.map(|fact| fact.value).collect();
+    // Each further descriptor of an object has a fact that names the object's first descriptor.
+    let shared_descriptors: BTreeSet<&str> = expected
+        .facts(Row::Descriptors)
+        .filter(|fact| fact.property == Property::FirstDescriptor)
+        .map(|fact| fact.value)
+        .collect();
 
-    for fact in expected
+    let pipes_without_hangup = expected
         .facts(Row::Queues)
-        .filter(|fact| fact.property == Property::PipeInput && fact.value == PIPE_IS_OPEN)
-    {
+        .filter(|fact| fact.property == Property::PipeInput && fact.value == PIPE_IS_OPEN);
+    for fact in pipes_without_hangup {
         if let FactSubject::Descriptor(process, fd) = fact.subject
             && is_named_fifo(fact.subject)
-            && !shared_fifos.contains(ProcessFd { process, fd }.to_string().as_str())
+            && !shared_descriptors.contains(ProcessFd { process, fd }.to_string().as_str())
         {
             // If this fails, the later comparison reports the hangup as a difference.
-            let _the_comparison_decides = replace(container, fact.subject, fd);
+            let _the_comparison_decides = reopen_if_hung_up(container, fact.subject, fd);
         }
     }
 }
 
-fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<()> {
+fn reopen_if_hung_up(container: &Container, subject: FactSubject, fd: i32) -> io::Result<()> {
     let old = container.fetch(subject)?;
     let flags = fcntl_getfl(&old)?;
     let was = fstat(&old)?;
@@ -69,6 +72,7 @@ fn reopen_fifo(
 ) -> Result<(), InjectError> {
     let old_fd = u64::from(fd.cast_unsigned());
     session.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
+    // The path is absolute, so openat(2) ignores its first argument.
     let new_fd =
         session.syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
     let opened = session.duplicate_fd(i32::try_from(new_fd).unwrap_or(-1))?;
@@ -78,13 +82,11 @@ fn reopen_fifo(
         (new_stat.st_dev, new_stat.st_ino) == (old_stat.st_dev, old_stat.st_ino)
     });
     if is_same && fcntl_setfl(&opened, flags).is_ok() {
-        // `F_GETFD` returns 1 with close-on-exec and 0 without, which `dup3` is told to keep.
-        let has_cloexec = session
+        let fd_flags = session
             .syscall(libc::SYS_fcntl, [old_fd, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
-        session.syscall(
-            libc::SYS_dup3,
-            [new_fd, old_fd, has_cloexec * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],
-        )?;
+        // `FD_CLOEXEC` is the only descriptor flag.
+        let dup_flags = if fd_flags == 0 { OFlags::empty() } else { OFlags::CLOEXEC };
+        session.syscall(libc::SYS_dup3, [new_fd, old_fd, dup_flags.bits().into(), 0, 0, 0])?;
     }
 
     session.syscall(libc::SYS_close, [new_fd, 0, 0, 0, 0, 0]).map(drop)

@@ -4,9 +4,9 @@
 //! An [`Inspection`] has four phases, so that most of the work can overlap with CRIU's.
 //!
 //! - The source reads the mappings while CRIU stops the threads. CRIU then waits for
-//!   [`Inspection::threads`]. The other two phases run during the dump.
+//!   [`Inspection::record_threads`]. The other two phases run during the dump.
 //! - The target reads the mappings and processes while CRIU restores credentials and registers. The
-//!   migration then waits for [`Inspection::threads`] and [`Inspection::finish`].
+//!   migration then waits for [`Inspection::record_threads`] and [`Inspection::finish`].
 
 mod descriptors;
 mod mappings;
@@ -44,9 +44,9 @@ pub(super) struct Inspection {
 
 /// Runs all inspection phases in sequence and returns the container's recorded state.
 pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
-    let mut inspection = Inspection::mappings(container)?;
-    let numbers = inspection.threads(container)?;
-    inspection.processes(container, &numbers)?.finish(container, StdioPipes::default())
+    let mut inspection = Inspection::of_mappings(container)?;
+    let process_fds = inspection.record_threads(container)?;
+    inspection.record_processes(container, &process_fds)?.finish(container, StdioPipes::default())
 }
 
 /// Returns each process's file descriptor numbers as recorded before the dump. `/proc` can't be
@@ -67,7 +67,7 @@ pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds 
 }
 
 impl Inspection {
-    pub(super) fn mappings(container: &Container) -> io::Result<Self> {
+    pub(super) fn of_mappings(container: &Container) -> io::Result<Self> {
         let mut inspection = Self::default();
         let files = mappings::FileNameCache::default();
         inspect_each(
@@ -81,8 +81,8 @@ impl Inspection {
 
     /// Records the container's threads, and the other state that CRIU's dump disturbs by adding
     /// file descriptors and changing socket options.
-    /// Returns each process's descriptor numbers, for [`Self::processes`].
-    pub(super) fn threads(&mut self, container: &Container) -> io::Result<ProcessFds> {
+    /// Returns each process's descriptor numbers, for [`Self::record_processes`].
+    pub(super) fn record_threads(&mut self, container: &Container) -> io::Result<ProcessFds> {
         let processes = &container.processes;
         self.snapshot.record(
             Row::Processes,
@@ -107,13 +107,13 @@ impl Inspection {
     }
 
     /// Inspects the process-wide state and the descriptors of each process.
-    pub(super) fn processes(
+    pub(super) fn record_processes(
         mut self,
         container: &Container,
-        numbers: &ProcessFds,
+        process_fds: &ProcessFds,
     ) -> io::Result<Self> {
         let opened =
-            inspect_each(container, numbers, &mut self.snapshot, |(process, fds), into| {
+            inspect_each(container, process_fds, &mut self.snapshot, |(process, fds), into| {
                 let dir = ProcDir::of(process.pid)?;
                 process::record(container, *process, &dir, into)?;
                 descriptors::record(container, *process, &dir, fds, into)

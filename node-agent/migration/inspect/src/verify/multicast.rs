@@ -40,34 +40,39 @@ pub(super) struct MulticastGroup {
 pub(super) fn groups(pid: i32) -> io::Result<Vec<MulticastGroup>> {
     let dir = ProcDir::of(pid)?;
     // A kernel without multicast, or without IPv6, lacks the file.
-    let [four, six] = ["net/igmp", "net/igmp6"].map(|name| dir.read(name).unwrap_or_default());
-    Ok(parse(&four, &six))
+    let [igmp, igmp6] = ["net/igmp", "net/igmp6"].map(|name| dir.read(name).unwrap_or_default());
+
+    let mut groups = parse_igmp(&igmp);
+    groups.extend(igmp6.lines().filter_map(parse_igmp6_line));
+    Ok(groups)
 }
 
-/// Parses `/proc/net/igmp` and `/proc/net/igmp6`. In the first, each interface has a line, followed
-/// by a tab-indented line per group. The second has a line per group, with the interface's index,
-/// its name and the address. Addresses are hexadecimal.
-fn parse(igmp: &str, igmp6: &str) -> Vec<MulticastGroup> {
+/// Parses `/proc/net/igmp`. Each interface has a line with its index and name, followed by a
+/// tab-indented line per group that starts with the hexadecimal address.
+fn parse_igmp(igmp: &str) -> Vec<MulticastGroup> {
+    let mut groups = Vec::new();
     let mut interface = "";
-    let ipv4_groups = igmp.lines().filter_map(|line| {
+    for line in igmp.lines() {
         let mut fields = line.split_ascii_whitespace();
         if !line.starts_with('\t') {
-            interface = fields.nth(1)?.trim_end_matches(':');
-            return None;
+            if let Some(name) = fields.nth(1) {
+                interface = name.trim_end_matches(':');
+            }
+        } else if let Some(bits) = fields.next().and_then(|hex| u32::from_str_radix(hex, 16).ok()) {
+            let address = Ipv4Addr::from(bits.to_ne_bytes()).into();
+            groups.push(MulticastGroup { address, interface: interface.to_owned() });
         }
-        let address = Ipv4Addr::from(u32::from_str_radix(fields.next()?, 16).ok()?.to_ne_bytes());
-        Some(MulticastGroup { address: address.into(), interface: interface.to_owned() })
-    });
+    }
 
-    let ipv6_groups = igmp6.lines().filter_map(|line| {
-        let mut fields = line.split_ascii_whitespace().skip(1);
-        let interface = fields.next()?.to_owned();
-        Some(MulticastGroup {
-            address: Ipv6Addr::from(u128::from_str_radix(fields.next()?, 16).ok()?).into(),
-            interface,
-        })
-    });
-    ipv4_groups.chain(ipv6_groups).collect()
+    groups
+}
+
+/// Parses a line of `/proc/net/igmp6`: the interface's index, its name and the hexadecimal address.
+fn parse_igmp6_line(line: &str) -> Option<MulticastGroup> {
+    let mut fields = line.split_ascii_whitespace().skip(1);
+    let interface = fields.next()?.to_owned();
+    let address = Ipv6Addr::from(u128::from_str_radix(fields.next()?, 16).ok()?);
+    Some(MulticastGroup { address: address.into(), interface })
 }
 
 /// Records a socket's multicast group memberships, such as `239.1.2.3%eth0` with the value

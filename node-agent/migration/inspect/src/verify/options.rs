@@ -251,13 +251,11 @@ impl<'a> Socket<'a> {
         for group in all_groups().filter(|group| (group.applies)(self)) {
             for &spec @ (name, number, _) in group.options {
                 if copied_names.contains(&name) {
-                    options.extend(
-                        other_options
-                            .iter()
-                            .find(|option| (option.level, option.number) == (group.level, number))
-                            .cloned(),
-                    );
-                } else if let Some(value) = unusual(self.fd, group.level, spec) {
+                    let copied = other_options
+                        .iter()
+                        .find(|option| option.level == group.level && option.number == number);
+                    options.extend(copied.cloned());
+                } else if let Some(value) = read_unless_default(self.fd, group.level, spec) {
                     let value = value.into_iter().flat_map(i32::to_ne_bytes).collect();
                     options.push(SocketOption { level: group.level, number, value });
                 }
@@ -327,14 +325,18 @@ fn record_group(
     into: &mut Snapshot,
 ) {
     for &spec @ (name, ..) in group.options {
-        if let Some(value) = unusual(fd, group.level, spec) {
+        if let Some(value) = read_unless_default(fd, group.level, spec) {
             into.record(Row::SocketOptions, subject, Property::Kernel(name), join_values(value));
         }
     }
 }
 
 /// Reads an option, unless it is at its default, or the socket or the kernel lacks it.
-fn unusual(fd: BorrowedFd<'_>, level: i32, spec @ (_, _, usual): OptionSpec) -> Option<Vec<i32>> {
+fn read_unless_default(
+    fd: BorrowedFd<'_>,
+    level: i32,
+    spec @ (_, _, usual): OptionSpec,
+) -> Option<Vec<i32>> {
     read(fd, level, spec).ok().filter(|value| value != usual)
 }
 
@@ -345,10 +347,7 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
         return Ok(set_tcp_congestion(fd, fact.value)?);
     }
 
-    let mut groups = all_groups();
-    let found = groups
-        .find_map(|group| Some((group.level, *group.options.iter().find(|spec| spec.0 == name)?)));
-    let (level, spec) = found.ok_or_else(|| fact.malformed())?;
+    let (level, spec) = find_option(name).ok_or_else(|| fact.malformed())?;
     let wanted = fact.list::<i32>()?;
     // This thread has all capabilities in the container, and would bypass the kernel's check for a
     // privileged option.
@@ -356,11 +355,17 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
         return Ok(());
     }
 
-    socket::set(
-        fd,
-        (level, spec.1),
-        &wanted.into_iter().flat_map(i32::to_ne_bytes).collect::<Vec<_>>(),
-    )
+    let (_, number, _) = spec;
+    let value: Vec<u8> = wanted.into_iter().flat_map(i32::to_ne_bytes).collect();
+    socket::set(fd, (level, number), &value)
+}
+
+/// Looks up a socket option by name, and returns it with its level.
+fn find_option(name: &str) -> Option<(i32, OptionSpec)> {
+    all_groups().find_map(|group| {
+        let spec = group.options.iter().find(|(known, ..)| *known == name)?;
+        Some((group.level, *spec))
+    })
 }
 
 fn read(fd: BorrowedFd<'_>, level: i32, (_, number, usual): OptionSpec) -> io::Result<Vec<i32>> {

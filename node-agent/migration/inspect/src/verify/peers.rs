@@ -16,7 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::PathBuf;
 
 use dray_bpf::peers::PeerOverrides;
-use dray_process::inject::{InjectionSession, inject_syscalls};
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
 use dray_process::sys::socket;
 
 use super::Row;
@@ -58,39 +58,45 @@ pub(super) fn restore_listener_credentials(
     expected: &Snapshot,
     container: &Container,
 ) -> io::Result<()> {
-    for fact in
-        expected.facts(Row::Peers).filter(|fact| fact.property == Property::ListenerCredentials)
-    {
-        let (FactSubject::Descriptor(_, fd), [user, group]) =
-            (fact.subject, fact.numbers::<u64, 2>()?)
-        else {
-            continue;
-        };
+    let listeners =
+        expected.facts(Row::Peers).filter(|fact| fact.property == Property::ListenerCredentials);
+    for fact in listeners {
+        let [user, group] = fact.numbers::<u64, 2>()?;
+        let FactSubject::Descriptor(_, fd) = fact.subject else { continue };
         // CRIU has already called `listen` as root.
         if [user, group] == [0, 0] {
             continue;
         }
 
-        let backlog =
+        let value =
             expected.value(Row::Sockets, fact.subject, Property::Backlog).unwrap_or_default();
-        let [backlog] = Fact { value: backlog, ..fact }.numbers()?;
-        // Switch only the effective IDs (`!0` leaves an ID unchanged), listen, and switch back to
-        // root.
-        let calls = [
-            (libc::SYS_setresgid, [!0, group, !0]),
-            (libc::SYS_setresuid, [!0, user, !0]),
-            (libc::SYS_listen, [fd.cast_unsigned().into(), backlog, 0]),
-            (libc::SYS_setresuid, [!0, 0, !0]),
-            (libc::SYS_setresgid, [!0, 0, !0]),
-        ];
+        let backlog_fact = Fact { value, ..fact };
+        let [backlog] = backlog_fact.numbers::<u64, 1>()?;
 
-        let relisten = |session: &mut InjectionSession| {
-            calls.into_iter().try_for_each(|(call, [a, b, c])| {
-                session.syscall(call, [a, b, c, 0, 0, 0]).map(drop)
-            })
-        };
-        inject_syscalls(container.pid_of(fact.subject)?, relisten).map_err(io::Error::other)?;
+        let pid = container.pid_of(fact.subject)?;
+        inject_syscalls(pid, |session| listen_as(session, user, group, fd, backlog))
+            .map_err(io::Error::other)?;
     }
+
+    Ok(())
+}
+
+/// Makes a process switch its effective IDs, call listen(2), and switch back to root.
+fn listen_as(
+    session: &mut InjectionSession,
+    user: u64,
+    group: u64,
+    fd: i32,
+    backlog: u64,
+) -> Result<(), InjectError> {
+    const UNCHANGED: u64 = u64::MAX;
+    const ROOT: u64 = 0;
+
+    session.syscall(libc::SYS_setresgid, [UNCHANGED, group, UNCHANGED, 0, 0, 0])?;
+    session.syscall(libc::SYS_setresuid, [UNCHANGED, user, UNCHANGED, 0, 0, 0])?;
+    session.syscall(libc::SYS_listen, [fd.cast_unsigned().into(), backlog, 0, 0, 0, 0])?;
+    session.syscall(libc::SYS_setresuid, [UNCHANGED, ROOT, UNCHANGED, 0, 0, 0])?;
+    session.syscall(libc::SYS_setresgid, [UNCHANGED, ROOT, UNCHANGED, 0, 0, 0])?;
 
     Ok(())
 }

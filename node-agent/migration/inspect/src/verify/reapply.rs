@@ -27,7 +27,7 @@ use super::container::{Container, directory};
 use super::inspect::process::LIMITS;
 use super::property::Property;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
-use super::watches::read_all_but;
+use super::watches::{discard_events, discard_events_except_last};
 use super::{Row, ipc, multicast, options, timers};
 use crate::proc::{Fields, ProcDir};
 
@@ -52,11 +52,11 @@ const EVENT_BYTES: u64 = 16;
 
 /// Caps the resource limits in a container's recorded state at this process's hard limits, which no
 /// container on this node may exceed.
-pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
-    for fact in had.take(Row::Limits).facts(Row::Limits) {
+pub(super) fn clamp_limits(mut expected: Snapshot) -> Snapshot {
+    for fact in expected.take(Row::Limits).facts(Row::Limits) {
         let own = resource(&fact).and_then(|resource| sched::limit(0, resource, None));
         if let (Ok([_, most]), Ok(limits)) = (own, fact.numbers::<u64, 2>()) {
-            had.record(
+            expected.record(
                 Row::Limits,
                 fact.subject,
                 fact.property,
@@ -65,16 +65,18 @@ pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
         }
     }
 
-    had
+    expected
 }
 
 /// Makes each process restore the personality that `setarch` gave it. Call this in CRIU's
 /// `post-restore` hook.
-pub(super) fn restore_personalities(had: &Snapshot, container: &Container) -> io::Result<()> {
+pub(super) fn restore_personalities(expected: &Snapshot, container: &Container) -> io::Result<()> {
     /// `PER_LINUX32` and `UNAME26`, the only personality bits that the seccomp filter allows.
     const ALLOWED: u64 = 0x2_0008;
 
-    for fact in had.facts(Row::Scheduling).filter(|fact| fact.property == Property::Personality) {
+    for fact in
+        expected.facts(Row::Scheduling).filter(|fact| fact.property == Property::Personality)
+    {
         let wanted = u64::from_str_radix(fact.value, 16).map_err(|_| fact.malformed())? & ALLOWED;
         if wanted != 0 {
             let set = inject_syscalls(container.pid_of(fact.subject)?, |session| {
@@ -88,7 +90,7 @@ pub(super) fn restore_personalities(had: &Snapshot, container: &Container) -> io
 }
 
 pub(super) fn reapply_all(
-    had: &Snapshot,
+    expected: &Snapshot,
     container: &Container,
     scratch: &Path,
 ) -> io::Result<ReapplyErrors> {
@@ -98,62 +100,68 @@ pub(super) fn reapply_all(
         own.effective &= REQUIRED_CAPABILITIES;
         set_capabilities(None, own)?;
 
-        Ok(reapply_rows(had, container, scratch))
+        Ok(reapply_rows(expected, container, scratch))
     })?
 }
 
-/// Reapplies each category (row) of the recorded state `had` that can be set from outside the
+/// Reapplies each category (row) of the recorded state `expected` that can be set from outside the
 /// container, and returns the failures. `scratch` is a directory for a temporary file.
-fn reapply_rows(had: &Snapshot, container: &Container, scratch: &Path) -> ReapplyErrors {
+fn reapply_rows(expected: &Snapshot, container: &Container, scratch: &Path) -> ReapplyErrors {
     let mut resolver = SubjectResolver { container, open: None, threads: BTreeMap::new() };
-    let mut rows = Reapplier { had, failures: ReapplyErrors::new() };
+    let mut reapplier = Reapplier { expected, failures: ReapplyErrors::new() };
 
-    rows.each(Row::Limits, |fact| limit(container.pid_of(fact.subject)?, fact));
-    rows.each(Row::Tuning, |fact| tune(resolver.thread(fact.subject)?, fact));
-    rows.each(Row::Timers, |fact| {
+    reapplier.each_fact(Row::Limits, |fact| set_limit(container.pid_of(fact.subject)?, fact));
+    reapplier.each_fact(Row::Tuning, |fact| set_tuning(resolver.thread(fact.subject)?, fact));
+    reapplier.each_fact(Row::Timers, |fact| {
         if timers::can_reapply(fact) {
             timers::reapply(resolver.descriptor(fact.subject)?, fact)
         } else {
             Ok(())
         }
     });
-    rows.each(Row::Queues, |fact| {
+    reapplier.each_fact(Row::Queues, |fact| {
         if fact.property == Property::PendingError {
-            reset(resolver.descriptor(fact.subject)?)
+            set_reset_error(resolver.descriptor(fact.subject)?)
         } else {
             Ok(())
         }
     });
-    rows.each(Row::Namespaces, |fact| {
-        restore_dev_symlink(container.init, fact).and(ipc::reapply(fact))
+    reapplier.each_fact(Row::Namespaces, |fact| {
+        let symlink_result = restore_dev_symlink(container.init, fact);
+        let ipc_result = ipc::reapply(fact);
+        symlink_result.and(ipc_result)
     });
-    rows.each(Row::Owners, |fact| {
+    reapplier.each_fact(Row::Owners, |fact| {
         restore_owner(resolver.descriptor(fact.subject)?, fact, container)
     });
-    rows.each(Row::SocketOptions, |fact| {
+    reapplier.each_fact(Row::SocketOptions, |fact| {
         options::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
     });
-    rows.each(Row::Multicast, |fact| {
+    reapplier.each_fact(Row::Multicast, |fact| {
         multicast::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
     });
 
     // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so
     // drain all before overflowing any.
-    rows.each(Row::UnreadEvents, |fact| read_all_but(0, &container.fetch(fact.subject)?.into()));
-    rows.each(Row::UnreadEvents, |fact| overflow(&container.fetch(fact.subject)?.into(), scratch));
+    reapplier.each_fact(Row::UnreadEvents, |fact| {
+        discard_events(&container.fetch(fact.subject)?.into())
+    });
+    reapplier.each_fact(Row::UnreadEvents, |fact| {
+        overflow_queue(&container.fetch(fact.subject)?.into(), scratch)
+    });
 
-    rows.failures
+    reapplier.failures
 }
 
 /// Goes through the facts of a snapshot, and keeps the first failure of each row and subject.
 struct Reapplier<'a> {
-    had: &'a Snapshot,
+    expected: &'a Snapshot,
     failures: ReapplyErrors,
 }
 
 impl Reapplier<'_> {
-    fn each(&mut self, row: Row, mut reapply: impl FnMut(&Fact<'_>) -> io::Result<()>) {
-        for fact in self.had.facts(row) {
+    fn each_fact(&mut self, row: Row, mut reapply: impl FnMut(&Fact<'_>) -> io::Result<()>) {
+        for fact in self.expected.facts(row) {
             if let Err(cause) = reapply(&fact) {
                 self.failures.entry((row, fact.subject)).or_insert(cause);
             }
@@ -205,11 +213,11 @@ fn resource(fact: &Fact<'_>) -> io::Result<u32> {
 
 /// Reapplies a resource limit to a restored process. This is needed because CRIU sets neither the
 /// soft nor the hard limit if the hard limit exceeds this node's.
-fn limit(pid: i32, fact: &Fact<'_>) -> io::Result<()> {
+fn set_limit(pid: i32, fact: &Fact<'_>) -> io::Result<()> {
     sched::limit(pid, resource(fact)?, Some(fact.numbers()?)).map(drop)
 }
 
-fn tune(tid: i32, fact: &Fact<'_>) -> io::Result<()> {
+fn set_tuning(tid: i32, fact: &Fact<'_>) -> io::Result<()> {
     match fact.property {
         Property::CpuAffinity => {
             let mut set = CpuSet::new();
@@ -265,7 +273,7 @@ fn restore_dev_symlink(init: i32, fact: &Fact<'_>) -> io::Result<()> {
 ///
 /// The kernel sets this error when a connection attempt is aborted, so this function connects to
 /// port 0, where nothing listens, and disconnects.
-fn reset(socket: &OwnedFd) -> io::Result<()> {
+fn set_reset_error(socket: &OwnedFd) -> io::Result<()> {
     let mut nobody = SocketAddr::try_from(getsockname(socket)?)?;
     nobody.set_port(0);
     if nobody.is_ipv4() {
@@ -283,7 +291,7 @@ fn reset(socket: &OwnedFd) -> io::Result<()> {
 ///
 /// Events can't be injected, so this function fills the queue until it overflows and then drains
 /// all earlier events.
-fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
+fn overflow_queue(queue: &File, scratch: &Path) -> io::Result<()> {
     // The caller has drained all queues, so an event means that this queue has already been
     // overflowed through another descriptor.
     if ioctl_fionread(queue)? > 0 {
@@ -296,14 +304,15 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     let file = File::create_new(&path)?;
     let watch =
         inotify::add_watch(queue, &path, inotify::WatchFlags::ACCESS | inotify::WatchFlags::MODIFY);
+    // The file is removed even if it couldn't be watched.
     fs::remove_file(&path)?;
-
     let watch = watch?;
+
     // The kernel coalesces identical consecutive events, so alternate between writes and reads.
     let filled = (0..=capacity / 2)
         .try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
     inotify::remove_watch(queue, watch)?;
     filled?;
 
-    read_all_but(EVENT_BYTES, queue)
+    discard_events_except_last(EVENT_BYTES, queue)
 }

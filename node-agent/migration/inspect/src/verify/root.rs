@@ -16,16 +16,16 @@ use super::snapshot::{FactSubject, Snapshot};
 /// `post-restore` hook.
 pub(super) fn restore(expected: &Snapshot, container: &Container) -> io::Result<()> {
     let init = FactSubject::Process(container.id_of(container.init));
-    let Some(root) =
-        expected.value(Row::Directories, init, Property::RootDirectory).filter(|root| *root != "/")
-    else {
+    let root = expected.value(Row::Directories, init, Property::RootDirectory).unwrap_or("/");
+    if root == "/" {
         return Ok(());
-    };
+    }
 
     // The path is untrusted, and a symlink in it could lead through `/proc` to one of CRIU's
     // directories. Opening it without following symlinks rules that out.
     directory(container.init, root)?;
-    if is_chrooted(container.init) || !root.starts_with('/') || root.len() as u64 >= PAGE_BYTES {
+    let fits_in_page = (root.len() as u64) < PAGE_BYTES;
+    if is_chrooted(container.init) || !root.starts_with('/') || !fits_in_page {
         return Err(io::ErrorKind::InvalidFilename.into());
     }
 

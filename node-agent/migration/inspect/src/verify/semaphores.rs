@@ -34,15 +34,21 @@ pub(super) fn record(container: &Container, into: &mut Snapshot) -> io::Result<(
 
         for list in undo_lists.iter().flatten() {
             let adjustments = list.adjustments(&sizes)?;
+            if adjustments.is_empty() {
+                continue;
+            }
+
             // CRIU gives each process one undo list of its own. So adjustments can't be restored if
             // its threads have different lists, or if another process has the same one.
-            if !adjustments.is_empty() && (undo_lists.len() > 1 || !seen_lists.insert(*list)) {
+            if undo_lists.len() > 1 || seen_lists.contains(list) {
                 return Err(io::Error::other(format!(
                     "process {} shares its SEM_UNDO adjustments with another process, or not \
                      among its threads",
                     process.id
                 )));
             }
+
+            seen_lists.insert(*list);
 
             for SemaphoreAdjustment { set, index, amount } in adjustments {
                 let value = format_args!("{set} {index} {amount}");

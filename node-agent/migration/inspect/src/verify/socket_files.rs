@@ -29,7 +29,7 @@ use crate::proc::ProcDir;
 
 pub(super) fn record(socket: BorrowedFd<'_>, subject: FactSubject, init: i32, into: &mut Snapshot) {
     // An abstract socket has no file.
-    if let Ok((path, names)) = file(socket, init) {
+    if let Ok((path, names)) = path_and_links(socket, init) {
         into.record(Row::Sockets, subject, Property::SocketFile, path);
         into.record(Row::Sockets, subject, Property::SocketFileLinks, names);
     }
@@ -65,7 +65,7 @@ pub fn bound_sockets(init: i32, pids: &[i32]) -> io::Result<Vec<(OwnedFd, OsStri
 /// another name.
 pub(super) fn linked(has: &Snapshot, container: &Container) -> io::Result<BTreeSet<u64>> {
     let mut inodes = BTreeSet::new();
-    for fact in named(has) {
+    for fact in socket_file_facts(has) {
         let socket = container.fetch(fact.subject)?;
         if is_deleted(&bound(socket.as_fd())?.0) {
             inodes.insert(fstat(socket)?.st_ino);
@@ -96,11 +96,11 @@ pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> Result<(), Imag
 /// Makes the restored container's init process rename Unix socket files to the paths they had
 /// before the dump. Init is used because other processes may have changed their root directory.
 pub(super) fn restore_paths(expected: &Snapshot, container: &Container) -> io::Result<()> {
-    for fact in named(expected) {
-        let Ok((restored_path, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init)
-        else {
-            continue;
-        };
+    for fact in socket_file_facts(expected) {
+        let socket = container.fetch(fact.subject)?;
+        let restored = path_and_links(socket.as_fd(), container.init);
+        drop(socket);
+        let Ok((restored_path, _)) = restored else { continue };
         if restored_path == fact.value {
             continue;
         }
@@ -114,10 +114,9 @@ pub(super) fn restore_paths(expected: &Snapshot, container: &Container) -> io::R
 
         let rename = |session: &mut InjectionSession, page: u64| {
             session.write(page, both_paths.as_bytes())?;
-            session.syscall(
-                libc::SYS_rename,
-                [page, page + restored_path.len() as u64 + 1, 0, 0, 0, 0],
-            )
+            let old_path = page;
+            let new_path = page + restored_path.len() as u64 + 1;
+            session.syscall(libc::SYS_rename, [old_path, new_path, 0, 0, 0, 0])
         };
 
         inject_syscalls(container.init, |session| session.with_scratch_page(rename)).map_err(
@@ -134,7 +133,7 @@ pub(super) fn restore_paths(expected: &Snapshot, container: &Container) -> io::R
     Ok(())
 }
 
-fn named(snapshot: &Snapshot) -> impl Iterator<Item = Fact<'_>> {
+fn socket_file_facts(snapshot: &Snapshot) -> impl Iterator<Item = Fact<'_>> {
     snapshot
         .facts(Row::Sockets)
         .filter(|fact| fact.property == Property::SocketFile && fact.value.starts_with('/'))
@@ -151,7 +150,7 @@ fn is_deleted(bound: &Path) -> bool {
 }
 
 /// Returns the path of a socket's file inside the container, and its link count.
-fn file(socket: BorrowedFd<'_>, init: i32) -> io::Result<(String, u64)> {
+fn path_and_links(socket: BorrowedFd<'_>, init: i32) -> io::Result<(String, u64)> {
     let (bound, stat) = bound(socket)?;
     let path = current_path(bound, &stat, init);
     Ok((

@@ -28,22 +28,24 @@ const TICK_DELAY_MAX: Duration = Duration::from_millis(2);
 pub(super) fn record(
     fd: &OwnedFd,
     is_absolute: bool,
-    (subject, side): (FactSubject, Side),
+    subject: FactSubject,
+    side: Side,
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let [interval, time_left] = timer::get(fd.as_fd())?;
+    let is_one_shot = interval == NEVER;
     // CRIU restores a relative one-shot timer correctly.
-    if interval == NEVER && !is_absolute {
+    if is_one_shot && !is_absolute {
         return Ok(());
     }
 
     // A timer that has just expired may not be readable yet, and would look disarmed. For a
     // one-shot timer on the target, that only adds a fact, which the comparison ignores.
-    let wait =
-        if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
-    if time_left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
+    let wait = if is_one_shot && side == Side::Target { Duration::ZERO } else { TICK_DELAY_MAX };
+    let is_disarmed = time_left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty();
+    if is_disarmed {
         into.record(Row::Timers, subject, Property::TimerState, DISARMED);
-    } else if interval != NEVER {
+    } else if !is_one_shot {
         into.record(Row::Timers, subject, Property::TimerState, REPEATING);
     }
 

@@ -108,7 +108,8 @@ fn mapped_deleted_files(container: &Container) -> io::Result<BTreeSet<FileId>> {
     Ok(files)
 }
 
-/// Replaces one file, if all its descriptors share one open file description.
+/// Replaces the file that `holders` have open with a linkable copy, if all of them share one open
+/// file description.
 fn replace(holders: &[Holder]) -> io::Result<()> {
     let first = holders[0];
     let mut old = File::from(duplicate_fd(pidfd(first.pid)?, first.fd)?);
@@ -118,16 +119,16 @@ fn replace(holders: &[Holder]) -> io::Result<()> {
 
     let flags = fcntl_getfl(&old)?;
     let dir = nearest_directory(first)?;
-    let new = inject_syscalls(first.pid, |session| create(session, &dir, flags));
+    let new = inject_syscalls(first.pid, |session| create_tmpfile(session, &dir, flags));
     let mut new = File::from(new.map_err(io::Error::other)?);
 
-    // The old descriptor may be write-only.
+    // Open the old file again, because its descriptor may be write-only.
     copy(&File::open(format!("/proc/self/fd/{}", old.as_raw_fd()))?, &new)?;
     new.seek(io::SeekFrom::Start(old.stream_position()?))?;
     fcntl_setfl(&new, flags)?;
 
     for holder in holders {
-        inject_syscalls(holder.pid, |session| install(session, &new, holder.fd))
+        inject_syscalls(holder.pid, |session| replace_descriptor(session, &new, holder.fd))
             .map_err(io::Error::other)?;
     }
 
@@ -143,7 +144,7 @@ fn nearest_directory(Holder { pid, fd }: Holder) -> io::Result<OwnedFd> {
 }
 
 /// Has the process create the file, so that the descriptor carries none of the node's privileges.
-fn create(
+fn create_tmpfile(
     session: &mut InjectionSession,
     dir: &OwnedFd,
     flags: OFlags,
@@ -186,7 +187,11 @@ fn copy(old: &File, mut new: &File) -> io::Result<()> {
 }
 
 /// Makes descriptor `fd` of the process refer to `file`.
-fn install(session: &mut InjectionSession, file: &File, fd: i32) -> Result<(), InjectError> {
+fn replace_descriptor(
+    session: &mut InjectionSession,
+    file: &File,
+    fd: i32,
+) -> Result<(), InjectError> {
     let fd_flags =
         session.syscall(libc::SYS_fcntl, [register(fd), register(libc::F_GETFD), 0, 0, 0, 0])?;
     let flags = if fd_flags == 0 { 0 } else { libc::O_CLOEXEC };

@@ -70,7 +70,7 @@ pub(super) fn restore(snapshot: &Snapshot, container: &Container) -> io::Result<
                 // Moving the watch has rewound the kernel's counter of watch numbers.
                 set_next_watch(queue.as_fd(), highest_number.saturating_add(1))?;
                 // Removing a watch queues an event.
-                read_all_but(0, &queue.into())?;
+                discard_events(&queue.into())?;
             }
         }
     }
@@ -78,8 +78,14 @@ pub(super) fn restore(snapshot: &Snapshot, container: &Container) -> io::Result<
     Ok(())
 }
 
-pub(super) fn read_all_but(bytes: u64, queue: &File) -> io::Result<()> {
-    let before = ioctl_fionread(queue)?.saturating_sub(bytes);
+/// Empties an inotify queue.
+pub(super) fn discard_events(queue: &File) -> io::Result<()> {
+    discard_events_except_last(0, queue)
+}
+
+/// Empties an inotify queue, except for its last `kept_bytes`.
+pub(super) fn discard_events_except_last(kept_bytes: u64, queue: &File) -> io::Result<()> {
+    let before = ioctl_fionread(queue)?.saturating_sub(kept_bytes);
     io::copy(&mut queue.take(before), &mut io::sink()).map(drop)
 }
 

@@ -41,7 +41,7 @@ const DELETED: &str = " (deleted)";
 pub(super) struct Memfds {
     all: BTreeMap<u32, Memfd>,
     /// How many have been found so far. A number is never used twice.
-    found: u32,
+    numbers_used: u32,
     pub(super) mounts: MountPoints,
 }
 
@@ -59,46 +59,64 @@ struct Memfd {
     sums: FileChecksums,
 }
 
+/// An unnamed file of the task. Ordered by size.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FoundFile {
+    data_bytes: u64,
+    /// One of the task's descriptors or mappings in `/proc`.
+    path: PathBuf,
+}
+
 impl Memfds {
     /// Finds the large memfds that the processes have open or mapped, and forgets the others. A
     /// memfd that this misses is left to CRIU.
     pub(super) fn discover(&mut self, pids: &[i32]) {
-        let mut paths_by_id = BTreeMap::new();
-        for path in pids.iter().flat_map(|pid| candidates(*pid)) {
-            let Ok(file) = fs::metadata(&path) else { continue };
-            // `blocks` counts 512 bytes each. A known memfd is kept even if it has shrunk.
-            if file.blocks() * 512 >= PRECOPIED_FILE_BYTES_MIN
-                || self.ids().any(|known| known == id(&file))
-            {
-                paths_by_id.entry(id(&file)).or_insert((file.blocks(), path));
-            }
-        }
+        let mut found = self.find_large_or_known(pids);
 
         // Give the known memfds their current paths, and forget those that are gone.
         self.all.retain(|_, memfd| {
-            let Some((_, path)) = paths_by_id.remove(&memfd.origin.id()) else { return false };
-            memfd.path = path;
+            let Some(file) = found.remove(&memfd.origin.id()) else { return false };
+            memfd.path = file.path;
             true
         });
 
         // The rest are new. Their number is limited, so prefer the largest.
-        let mut largest_first: Vec<_> = paths_by_id.into_values().collect();
+        let mut largest_first: Vec<FoundFile> = found.into_values().collect();
         largest_first.sort_unstable_by(|one, other| other.cmp(one));
         let newly_found: Vec<_> = largest_first
             .into_iter()
-            .filter_map(|(_, path)| Memfd::at(path, &self.mounts))
+            .filter_map(|file| Memfd::at(file.path, &self.mounts))
             .take(MEMFDS_MAX - self.all.len())
             .collect();
 
         for memfd in newly_found {
             // Numbers are never reused, so they can run out. Further memfds are then left to CRIU.
-            if self.found < FIRST_MEMFD_NUMBER
-                && !self.ids().any(|known| known == memfd.origin.id())
-            {
-                self.all.insert(FIRST_MEMFD_NUMBER + self.found, memfd);
-                self.found += 1;
+            let has_free_number = self.numbers_used < FIRST_MEMFD_NUMBER;
+            if has_free_number && !self.is_known(memfd.origin.id()) {
+                self.all.insert(FIRST_MEMFD_NUMBER + self.numbers_used, memfd);
+                self.numbers_used += 1;
             }
         }
+    }
+
+    /// Lists the processes' unnamed files that are worth pre-copying, by device and inode number. A
+    /// known memfd is listed even if it has shrunk.
+    fn find_large_or_known(&self, pids: &[i32]) -> BTreeMap<[u64; 2], FoundFile> {
+        let mut found = BTreeMap::new();
+        for path in pids.iter().flat_map(|pid| candidates(*pid)) {
+            let Ok(file) = fs::metadata(&path) else { continue };
+            // `blocks` counts 512 bytes each.
+            let data_bytes = file.blocks() * 512;
+            if data_bytes >= PRECOPIED_FILE_BYTES_MIN || self.is_known(id(&file)) {
+                found.entry(id(&file)).or_insert(FoundFile { data_bytes, path });
+            }
+        }
+
+        found
+    }
+
+    fn is_known(&self, file_id: [u64; 2]) -> bool {
+        self.ids().any(|known| known == file_id)
     }
 
     /// Whether every memfd is still where it was found.

@@ -62,12 +62,14 @@ impl MmapLog {
                 budget_bytes = budget_bytes.checked_sub(record.len())?;
                 // Each fork and exit has a record too.
                 let Record::Mmap2(mapping) = record.parse_record().ok()? else { continue };
-                self.undisturbed.remove(&(makedev(mapping.maj()?, mapping.min()?), mapping.ino()?));
+                let device = makedev(mapping.maj()?, mapping.min()?);
+                self.undisturbed.remove(&(device, mapping.ino()?));
             }
 
-            // An event and its clock stop for good when their CPU goes offline.
             let after = ring.read_full().ok()?;
-            if after.lost()? > 0 || after.time_enabled() == before.time_enabled() {
+            // An event and its clock stop for good when their CPU goes offline.
+            let has_stopped = after.time_enabled() == before.time_enabled();
+            if after.lost()? > 0 || has_stopped {
                 return None;
             }
         }

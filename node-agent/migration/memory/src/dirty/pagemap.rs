@@ -90,7 +90,8 @@ impl Pagemap {
             found.mappings.insert(*span);
         }
 
-        found.add(&present, &Ranges::new());
+        let written = Ranges::new();
+        found.add(&present, &written);
         Ok(())
     }
 
@@ -129,6 +130,7 @@ impl Pagemap {
         files: &Ranges,
         found: &mut ScannedPages,
     ) -> io::Result<()> {
+        // A category that is both inverted and in the mask is one that a page must not have.
         let unwanted = category::FILE | category::ZERO;
         let scan = PagemapScan {
             category_inverted: unwanted,
@@ -143,7 +145,8 @@ impl Pagemap {
         scan.for_each(&self.file, span, &mut self.regions, |region| {
             let has_category = |category| region.categories & category != 0;
             if has_category(category::GUARD) {
-                return found.guards.insert(region.span());
+                found.guards.insert(region.span());
+                return;
             }
 
             found.present.insert(region.span());
@@ -184,13 +187,14 @@ impl Pagemap {
         });
 
         match done {
-            Ok(()) => found.add(&present, &written),
+            Ok(()) => {
+                found.add(&present, &written);
+                Ok(true)
+            }
             // With `ALL_REGISTERED`, the kernel reports an unregistered mapping as `EPERM`.
-            Err(cause) if cause.raw_os_error() == Some(libc::EPERM) => return Ok(false),
-            Err(cause) => return Err(cause),
+            Err(cause) if cause.raw_os_error() == Some(libc::EPERM) => Ok(false),
+            Err(cause) => Err(cause),
         }
-
-        Ok(true)
     }
 }
 

@@ -96,7 +96,7 @@ pub fn read_pages<E>(
         let content = &mut buffer[..size(piece.bytes())];
         let unread =
             copy(&memory, piece, content).map_err(|cause| PageReadError::Process { pid, cause })?;
-        read.deliver(piece, content, (&unread, files), sink)?;
+        read.deliver(runs(piece, content, &unread, files), content, sink)?;
     }
 
     Ok(read)
@@ -118,7 +118,7 @@ pub fn read_file_pages<E>(
     for piece in pages.iter().flat_map(pieces) {
         read_padded(file, &mut buffer[..size(piece.bytes())], piece.start)
             .map_err(PageReadError::Memfd)?;
-        read.deliver(piece, &buffer, (&none, &none), sink)?;
+        read.deliver(runs(piece, &buffer, &none, &none), &buffer, sink)?;
     }
     Ok(read)
 }
@@ -159,17 +159,15 @@ enum PageKind {
 }
 
 impl PageReadOutcome {
-    /// Passes the pages of `span` that have content to `sink`, and notes each page's outcome in
-    /// `self`. `unread_and_files` holds the unreadable pages, and the file mappings, in which zero
-    /// pages count as content.
+    /// Passes those of the consecutive `runs` of pages that have content to `sink`, and notes each
+    /// page's outcome in `self`. `content` starts at the first run.
     fn deliver<E>(
         &mut self,
-        span: Span,
+        runs: Vec<(PageKind, Span)>,
         mut content: &[u8],
-        unread_and_files: (&Ranges, &Ranges),
         sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
     ) -> Result<(), PageReadError<E>> {
-        for (kind, run) in runs(span, content, unread_and_files) {
+        for (kind, run) in runs {
             let (bytes, rest) = content.split_at(size(run.bytes()));
             content = rest;
             match kind {
@@ -187,8 +185,9 @@ impl PageReadOutcome {
 }
 
 /// Groups the pages of `span` into contiguous ranges of the same kind: with content, zero or
-/// unreadable. `content` starts at the span's first page.
-fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<(PageKind, Span)> {
+/// unreadable. `content` starts at the span's first page. In the file mappings `files`, zero pages
+/// count as content.
+fn runs(span: Span, content: &[u8], unread: &Ranges, files: &Ranges) -> Vec<(PageKind, Span)> {
     let mut runs: Vec<(PageKind, Span)> = Vec::new();
     for (start, page) in (span.start..span.end).step_by(PAGE).zip(content.chunks_exact(PAGE)) {
         let kind = match page == ZEROS {

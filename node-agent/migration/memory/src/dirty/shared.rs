@@ -62,11 +62,12 @@ impl SharedMemory {
 
                 // The old checksums hold only if the target already has this process (it isn't
                 // `fresh`), with the segment at the same address.
-                let is_same = |known: &Segment| {
-                    !scan.fresh && known.pid == scan.pid && known.span == mapped.span
+                let sums = match previous_segments.remove(&mapped.id) {
+                    Some(old) if !scan.fresh && old.pid == scan.pid && old.span == mapped.span => {
+                        old.sums
+                    }
+                    _ => FileChecksums::default(),
                 };
-                let known = previous_segments.remove(&mapped.id).filter(is_same);
-                let sums = known.map(|known| known.sums).unwrap_or_default();
                 let segment = Segment { pid: scan.pid, span: mapped.span, sums };
                 if let Ok(true) = segment.is_transferable() {
                     scan.mappings.insert(segment.span);

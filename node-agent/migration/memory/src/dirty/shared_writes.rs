@@ -80,21 +80,23 @@ impl SharedWriteTracker {
         let mut mappings = Vec::new();
         for Mapper { tracker, spans } in mappers.iter().filter(|mapper| !mapper.spans.is_empty()) {
             tracker.protect_whole(spans).ok()?;
-            mappings.push((tracker.pid(), list(tracker.pid(), spans).ok()?));
+            mappings.push((tracker.pid(), list_vmas(tracker.pid(), spans).ok()?));
         }
 
         let inode = common_inode(mappings.iter().flat_map(|(_, vmas)| vmas), &metadata)?;
         // Start watching for the other traces in the module's table: new mappings, and writes that
         // bypass the mappings.
         log.watch(&metadata).ok()?;
-        let attribute_events = mark(file).ok()?;
+        let attribute_events = mark_with_capabilities(file).ok()?;
 
         let mut tracker =
             Self { mappings, inode, attribute_events, recent: RecentlyDirty::default() };
         // A direct read that is already in flight may write anywhere, unseen by write protection.
         let whole_file = Span::new(0, metadata.len().next_multiple_of(PAGE_BYTES));
         tracker.note_direct_reads(&Ranges::from_iter([whole_file]));
-        tracker.is_only_writer(file, log).ok()?.then_some(tracker)
+
+        let is_only_writer = tracker.is_only_writer(file, log).ok()?;
+        is_only_writer.then_some(tracker)
     }
 
     /// Removes the attribute that tracking has given the file.
@@ -149,7 +151,7 @@ impl SharedWriteTracker {
 
 /// Gives the file empty capabilities, and returns an inotify descriptor that reports later
 /// attribute changes.
-fn mark(file: &File) -> io::Result<OwnedFd> {
+fn mark_with_capabilities(file: &File) -> io::Result<OwnedFd> {
     // These wait for a write in progress.
     SharedWriteTracker::unmark(file);
     fsetxattr(file, CAPABILITIES, NO_CAPABILITIES.as_flattened(), XattrFlags::CREATE)?;
@@ -187,7 +189,7 @@ fn is_worth_tracking(data_bytes: u64, mappers: &[Mapper<'_>]) -> bool {
 }
 
 /// Lists those of a process's mappings that are exactly one of `spans`.
-fn list(pid: i32, spans: &[Span]) -> io::Result<Vec<Vma>> {
+fn list_vmas(pid: i32, spans: &[Span]) -> io::Result<Vec<Vma>> {
     let mut vmas = vmas::list(pid)?;
     vmas.retain(|vma| vma.generation.is_some() && spans.binary_search(&span_of(vma)).is_ok());
     Ok(vmas)
@@ -215,9 +217,11 @@ fn common_inode<'a>(vmas: impl Iterator<Item = &'a Vma>, file: &Metadata) -> Opt
 /// Returns the file offsets of the pages that a process has written through `vmas`. `flags` are for
 /// `PAGEMAP_SCAN`. Returns `None` if the scan fails, or the mappings have changed.
 fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {
-    static SKIPS_TABLES: LazyLock<bool> = LazyLock::new(|| skips_missing_tables().unwrap_or(true));
+    static KERNEL_SKIPS_FREED_TABLES: LazyLock<bool> =
+        LazyLock::new(|| skips_missing_tables().unwrap_or(true));
 
     let present_or_swapped = category::PRESENT | category::SWAPPED;
+    // Inverted, the mask matches the pages that are neither present nor swapped.
     let empty_entries = PagemapScan {
         category_inverted: present_or_swapped,
         category_mask: present_or_swapped,
@@ -229,21 +233,22 @@ fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {
 
     let mut written = Ranges::new();
     for vma in vmas {
-        let file_offset = vma.offset_pages.checked_mul(PAGE_BYTES)?;
-        let offset = |address| file_offset + (address - vma.start);
+        let vma_offset = vma.offset_pages.checked_mul(PAGE_BYTES)?;
+        let file_offset = |address| vma_offset + (address - vma.start);
         let mut add = |region: &PageRegion| {
-            written.insert(Span::new(offset(region.start), offset(region.end)))
+            written.insert(Span::new(file_offset(region.start), file_offset(region.end)))
         };
         // An empty page table entry has lost its write protection, and so counts as written. Older
         // kernels skip those whose whole table was freed, so ask for them separately.
-        if *SKIPS_TABLES {
+        if *KERNEL_SKIPS_FREED_TABLES {
             empty_entries.for_each(&pagemap, span_of(vma), &mut regions, &mut add).ok()?;
         }
         written_pages(flags).for_each(&pagemap, span_of(vma), &mut regions, add).ok()?;
     }
 
     let spans: Vec<_> = vmas.iter().map(span_of).collect();
-    (list(pid, &spans).ok()? == vmas).then_some(written)
+    let are_mappings_unchanged = list_vmas(pid, &spans).ok()? == vmas;
+    are_mappings_unchanged.then_some(written)
 }
 
 /// The kernel has a fast path for exactly these masks, in which an empty entry counts as written.

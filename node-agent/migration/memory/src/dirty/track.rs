@@ -81,54 +81,31 @@ impl DirtyPageTracker {
         // Processes that share an address space, as after vfork(2), are left to CRIU.
         let sharing = sharing_address_space(&pids);
         pids.retain(|pid| !sharing.contains(pid));
+
         let mut previously_tracked = std::mem::take(&mut self.tracked);
-        let is_first = previously_tracked.is_empty();
-        let previous_pids: Vec<u32> =
+        let is_first_scan = previously_tracked.is_empty();
+        let previous_processes: Vec<u32> =
             previously_tracked.values().map(|tracked| tracked.identity.process).collect();
-        let mut scan = MemoryScan::default();
-
-        let known: Vec<_> =
-            pids.into_iter().map(|pid| (pid, previously_tracked.remove(&pid))).collect();
-        let scan_one = |(pid, known)| (pid, self.scan_process(pid, known, frozen));
-        // Scan in parallel only while frozen, because a running container needs its CPUs.
-        let results = if frozen {
-            map_in_parallel(known, scan_one)
-        } else {
-            known.into_iter().map(scan_one).collect()
-        };
-
-        for (pid, result) in results {
-            match result {
-                Ok(None) => {}
-                Ok(Some((tracked, found))) => {
-                    self.tracked.insert(pid, tracked);
-                    scan.processes.push(found);
-                }
-                Err(cause) if frozen => return Err(ScanError::Process { pid, cause }),
-                // The process has just exited.
-                Err(_) => {}
-            }
-        }
+        let mut processes = self.scan_processes(pids, &mut previously_tracked, frozen)?;
 
         // Wait for the direct reads that the first scan has met. Otherwise the next scans would
         // have to recheck all memory.
-        if is_first {
+        if is_first_scan {
             wait_for_reads(self.tracked.values_mut().map(|tracked| &mut tracked.recent));
         }
 
         let in_memory = self.memfds.ids().filter(|[device, _]| is_shared_memory(*device));
         let precopied_inodes: Vec<u64> = in_memory.map(|[_, inode]| inode).collect();
-        self.shared.assign_segments(&mut scan.processes, &precopied_inodes);
-        scan.is_exact = frozen;
+        self.shared.assign_segments(&mut processes, &precopied_inodes);
 
         // Report the processes of earlier scans that this one lacks. They accumulate until
         // `compare` completes a scan.
-        let is_in_scan = |process: u32| scan.processes.iter().any(|found| found.process == process);
-        self.exited.extend(previous_pids);
+        let is_in_scan = |process: u32| processes.iter().any(|found| found.process == process);
+        self.exited.extend(previous_processes);
         self.exited.retain(|number| !is_in_scan(*number));
-        scan.exited.clone_from(&self.exited);
 
-        Ok(scan)
+        let exited = self.exited.clone();
+        Ok(MemoryScan { processes, exited, is_exact: frozen, ..MemoryScan::default() })
     }
 
     /// Runs the slow second phase of a dirty-page scan, which reads and checksums all pages whose
@@ -202,6 +179,42 @@ impl DirtyPageTracker {
         }
     }
 
+    /// Scans the processes with these host PIDs, and moves their state from `previously_tracked`
+    /// to `self.tracked`.
+    fn scan_processes(
+        &mut self,
+        pids: Vec<i32>,
+        previously_tracked: &mut BTreeMap<i32, TrackedProcess>,
+        frozen: bool,
+    ) -> Result<Vec<ProcessScan>, ScanError> {
+        let known: Vec<_> =
+            pids.into_iter().map(|pid| (pid, previously_tracked.remove(&pid))).collect();
+        let scan_one = |(pid, known)| (pid, self.scan_process(pid, known, frozen));
+        // Scan in parallel only while frozen, because a running container needs its CPUs.
+        let results = if frozen {
+            map_in_parallel(known, scan_one)
+        } else {
+            known.into_iter().map(scan_one).collect()
+        };
+
+        let mut scans = Vec::new();
+        for (pid, result) in results {
+            match result {
+                Ok(Some((tracked, scan))) => {
+                    self.tracked.insert(pid, tracked);
+                    scans.push(scan);
+                }
+                // The process's memory is left to CRIU.
+                Ok(None) => {}
+                Err(cause) if frozen => return Err(ScanError::Process { pid, cause }),
+                // The process has just exited.
+                Err(_) => {}
+            }
+        }
+
+        Ok(scans)
+    }
+
     /// Scans one process, and returns its new tracking state with the result. `known` is its state
     /// from the previous scan. Returns `None` if its memory is left to CRIU.
     fn scan_process(
@@ -225,8 +238,9 @@ impl DirtyPageTracker {
         }
 
         // These pages can change without being marked dirty, so `compare` must checksum them.
-        tracked.unmarked =
-            tracked.unmarked.union(&tracked.recent.pages_to_recheck(started)).union(&tracked.files);
+        let direct_read_pages = tracked.recent.pages_to_recheck(started);
+        tracked.unmarked = tracked.unmarked.union(&direct_read_pages).union(&tracked.files);
+
         let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));
         // The scan has cleared the kernel's dirty bits, so remember the pages until `compare`
         // completes the scan.

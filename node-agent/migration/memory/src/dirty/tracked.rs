@@ -93,12 +93,17 @@ impl TrackedProcess {
         frozen: bool,
     ) -> io::Result<Option<ScannedPages>> {
         match engine {
-            // A frozen process can't run the syscall that creates a userfaultfd. Without one, all
-            // of its present pages count as dirty.
-            DirtyTracking::WriteProtect if frozen || self.ensure_userfaultfd(pid) => {
+            DirtyTracking::WriteProtect => {
+                // A frozen process can't run the syscall that creates a userfaultfd. Without one,
+                // all of its present pages count as dirty.
+                if !frozen {
+                    let is_trackable = self.ensure_userfaultfd(pid);
+                    if !is_trackable {
+                        return Ok(None);
+                    }
+                }
                 self.scan_protected(pid).map(Some)
             }
-            DirtyTracking::WriteProtect => Ok(None),
             DirtyTracking::SoftDirty if fresh => {
                 // Later writes set a soft-dirty bit. Pages that are already present count as dirty
                 // anyway.
@@ -188,15 +193,19 @@ impl TrackedProcess {
         pagemap: &mut Pagemap,
         found: &mut ScannedPages,
     ) -> io::Result<bool> {
-        if self.protection.is_some() && pagemap.scan_and_protect(span, found)? {
-            return Ok(true);
+        if self.protection.is_some() {
+            let was_registered = pagemap.scan_and_protect(span, found)?;
+            if was_registered {
+                return Ok(true);
+            }
         }
 
         // The mapping isn't tracked yet. Register it, report all of its pages as dirty, and protect
         // them for the next scan.
         let registered = self.register(span);
         let mapping = Ranges::from_iter([span]);
-        if self.unregistrable.intersect(&mapping) == mapping {
+        let is_unregistrable = self.unregistrable.intersect(&mapping) == mapping;
+        if is_unregistrable {
             return Ok(false);
         }
 

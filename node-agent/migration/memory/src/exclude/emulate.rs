@@ -38,17 +38,16 @@ pub(super) fn scan_excluding(
             let rest = Span { start: at, end: included.end };
             // Allocate at most one region per page. CRIU's buffer is larger than needed, and
             // zeroing that much would take longer than the scan.
-            let max_regions = usize::try_from(rest.bytes() / PAGE_BYTES)
-                .map_or(capacity, |pages| capacity.min(filled + pages));
-            regions.resize(max_regions, PageRegion::default());
+            let pages = usize::try_from(rest.bytes() / PAGE_BYTES).unwrap_or(usize::MAX);
+            regions.resize(filled + pages.min(capacity - filled), PageRegion::default());
 
-            let (added, end) = scan(rest, &mut regions[filled..])?;
+            let (added, stopped_at) = scan(rest, &mut regions[filled..])?;
             regions.truncate(filled + added);
-            if end <= at {
+            if stopped_at <= at {
                 return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
             }
 
-            at = end;
+            at = stopped_at;
         }
     }
 

@@ -53,7 +53,7 @@ pub fn exclude_memory(
         // Only this thread traces CRIU. If installing the filter fails, CRIU dumps the memory too.
         if let Ok(listener) = filter::install_at(&mut gate, session, criu.process.as_fd()) {
             active_flag.store(true, Ordering::Relaxed);
-            let segments = segments(&excluded);
+            let segments = excluded_segments(&excluded);
             Supervisor { criu, listener, excluded, segments, pagemap: Cell::default() }.run();
         }
     };
@@ -92,7 +92,7 @@ struct Pagemap {
 }
 
 /// Returns the IDs of the shared memory segments that are excluded from CRIU's dump of any process.
-fn segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
+fn excluded_segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
     let mut ids = BTreeSet::new();
     for (pid, ranges) in &excluded.processes {
         // If a process's mappings cannot be read, CRIU dumps its shared memory too.
@@ -150,7 +150,7 @@ impl Supervisor {
             _ => {}
         }
 
-        let Some(pagemap) = self.target_pagemap(call)? else { return Ok(SyscallReply::Continue) };
+        let Some(pagemap) = self.queried_pagemap(call)? else { return Ok(SyscallReply::Continue) };
         let reply = match self.excluded.processes.get(&pagemap.pid) {
             Some(excluded) if i64::from(call.number) == libc::SYS_ioctl => {
                 self.handle_scan(call, &pagemap.file, excluded)
@@ -205,13 +205,14 @@ impl Supervisor {
     }
 
     /// Returns the pagemap that CRIU's intercepted syscall queries, if any.
-    fn target_pagemap(&self, call: &InterceptedSyscall) -> io::Result<Option<Pagemap>> {
+    fn queried_pagemap(&self, call: &InterceptedSyscall) -> io::Result<Option<Pagemap>> {
         // CRIU's forked helpers inherit the filter but have their own descriptor tables.
         if call.pid != self.criu.pid {
             return Ok(None);
         }
 
-        let fd = i32::try_from(call.arguments[0]).map_err(io::Error::other)?;
+        let [fd, ..] = call.arguments;
+        let fd = i32::try_from(fd).map_err(io::Error::other)?;
         // A scan can reuse the cached pagemap: CRIU scans nothing but pagemaps, and can't have
         // opened another under this number without an `openat`, which clears the cache.
         let is_scan = i64::from(call.number) == libc::SYS_ioctl;
@@ -223,8 +224,10 @@ impl Supervisor {
         let pid = path
             .to_str()
             .and_then(|path| path.strip_suffix("/pagemap")?.rsplit('/').next()?.parse().ok());
-        pid.map(|pid| Ok(Pagemap { fd, pid, file: duplicate_fd(&self.criu.process, fd)?.into() }))
-            .transpose()
+        let Some(pid) = pid else { return Ok(None) };
+
+        let file = File::from(duplicate_fd(&self.criu.process, fd)?);
+        Ok(Some(Pagemap { fd, pid, file }))
     }
 
     /// Emulates CRIU's `PAGEMAP_SCAN` ioctl, so that it finds no pages in the `excluded` ranges.
@@ -235,7 +238,7 @@ impl Supervisor {
         pagemap: &File,
         excluded: &Ranges,
     ) -> io::Result<SyscallReply> {
-        let request_address = call.arguments[2];
+        let [_fd, _command, request_address, ..] = call.arguments;
         // The size of the ioctl's argument, `struct pm_scan_arg`.
         let mut request = [0; 96];
         self.criu.memory.read_exact_at(&mut request, request_address)?;
@@ -252,12 +255,10 @@ impl Supervisor {
         let (regions, walk_end) = scan_excluding(span, capacity, excluded, scan_in_kernel)?;
         scan.walk_end = walk_end;
 
-        self.write(
-            call,
-            scan.vec,
-            &regions.iter().flat_map(|region| region.encode()).collect::<Vec<u8>>(),
-        )?;
-        self.write(call, request_address, &scan.encode())?;
+        // Like the kernel, fill CRIU's array of regions, and tell it where the scan has stopped.
+        let encoded_regions: Vec<u8> = regions.iter().flat_map(|region| region.encode()).collect();
+        self.write_criu_memory(call, scan.vec, &encoded_regions)?;
+        self.write_criu_memory(call, request_address, &scan.encode())?;
 
         Ok(SyscallReply::Returns(regions.len() as i64))
     }
@@ -272,12 +273,17 @@ impl Supervisor {
         let bytes = usize::try_from(bytes.min(PAGEMAP_READ_BYTES_MAX)).map_err(io::Error::other)?;
         let entries =
             read_excluding(offset, bytes, excluded, |at, into| pagemap.read_exact_at(into, at))?;
-        self.write(call, buffer, &entries)?;
+        self.write_criu_memory(call, buffer, &entries)?;
         Ok(SyscallReply::Returns(bytes as i64))
     }
 
     /// Writes to CRIU's memory, provided that the intercepted syscall is still pending.
-    fn write(&self, call: &InterceptedSyscall, address: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write_criu_memory(
+        &self,
+        call: &InterceptedSyscall,
+        address: u64,
+        bytes: &[u8],
+    ) -> io::Result<()> {
         if !notify::is_waiting(self.listener.as_fd(), call) {
             return Err(io::Error::other("the intercepted syscall is no longer pending"));
         }

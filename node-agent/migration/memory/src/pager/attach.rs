@@ -17,7 +17,7 @@ use thiserror::Error;
 use super::present::Presence;
 use super::space::AddressSpace;
 use crate::dirty::maps::{private_anonymous, private_file_mappings, segments};
-use crate::pages::{Extents, ProcessPages, UnsealedStore};
+use crate::pages::{Extent, Extents, ProcessPages, UnsealedStore};
 
 /// Bytes per write to `/proc/PID/mem` when overwriting pages that already exist in a restored
 /// process.
@@ -67,23 +67,42 @@ pub(super) struct RestoredProcess {
     pub(super) pid: i32,
 }
 
-/// The userfaultfd of a restored process, and the address ranges that are registered with it.
+/// A restored process with its stored pages, its userfaultfd, and the address ranges that are
+/// registered with that.
 pub(super) struct Attached {
+    process: RestoredProcess,
     uffd: Uffd,
     registered: Ranges,
     /// Pages that must be filled before the process runs, because they won't fault: either the
     /// restore or the kernel has already touched them, or their mapping isn't registered with the
     /// userfaultfd.
-    pub(super) eager: Ranges,
+    eager: Ranges,
+    stored: Extents,
 }
 
 impl Attached {
-    /// Returns what remains to be served once the eager pages are filled.
-    pub(super) fn into_space(self, mut stored: Extents) -> (Uffd, AddressSpace) {
+    /// Returns where the page store has the pages that must be present before the process runs.
+    pub(super) fn eager_extents(&self) -> impl Iterator<Item = Extent> {
+        self.eager.iter().flat_map(|span| self.stored.within(span))
+    }
+
+    /// Fills the pages that must be present before the restored process runs. They must already
+    /// have arrived in the page store.
+    pub(super) fn fill_eager(&self, store: &UnsealedStore) -> Result<(), AttachError> {
+        let process = self.process;
+        let memory = open_memory(process.pid).map_err(process.failed_to("open the memory"))?;
         for span in self.eager.iter() {
-            stored.remove(span);
+            process.overwrite(&memory, span, &self.stored, store)?;
         }
-        (self.uffd, AddressSpace::new(stored, self.registered))
+        Ok(())
+    }
+
+    /// Returns what remains to be served once the eager pages are filled.
+    pub(super) fn into_space(mut self) -> (Uffd, AddressSpace) {
+        for span in self.eager.iter() {
+            self.stored.remove(span);
+        }
+        (self.uffd, AddressSpace::new(self.stored, self.registered))
     }
 }
 
@@ -95,18 +114,17 @@ impl RestoredProcess {
     pub(super) fn attach(
         &self,
         device: BorrowedFd<'_>,
-        stored: &ProcessPages,
+        stored: ProcessPages,
     ) -> Result<Attached, AttachError> {
         let maps = bounded::read_to_string(format!("/proc/{}/maps", self.pid))
-            .map_err(self.step("read the mappings"))?;
+            .map_err(self.failed_to("read the mappings"))?;
         let anonymous: Ranges = private_anonymous(&maps).into_iter().collect();
         let shared = segments(&maps).into_iter().map(|segment| segment.span);
         let shared_or_file: Ranges = shared.chain(private_file_mappings(&maps)).collect();
         let stored_pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
 
-        if let Some(unmapped) =
-            stored_pages.subtract(&anonymous).subtract(&shared_or_file).iter().next()
-        {
+        let unmapped_pages = stored_pages.subtract(&anonymous).subtract(&shared_or_file);
+        if let Some(unmapped) = unmapped_pages.iter().next() {
             return Err(AttachError::NotMapped {
                 process: self.container_pid,
                 address: unmapped.start,
@@ -117,29 +135,15 @@ impl RestoredProcess {
         let fd = fd.map_err(|cause| AttachError::Inject { process: self.container_pid, cause })?;
         // `excluded` is the memory that was left out of CRIU's dump, for the pager to fill.
         let excluded = stored.excluded.intersect(&anonymous);
-        let uffd = Uffd::new(fd).map_err(self.step("enable the userfaultfd events"))?;
+        let uffd = Uffd::new(fd).map_err(self.failed_to("enable the userfaultfd events"))?;
         let (registered, unsupported) = self.register(&uffd, &excluded, &stored.pages)?;
         // These pages will never fault: they exist already, or their mapping isn't registered.
         let eager = self
             .present(&excluded)?
             .union(&unsupported)
             .union(&stored_pages.intersect(&shared_or_file));
-        Ok(Attached { uffd, registered, eager })
-    }
 
-    /// Fills the pages that must be present before the restored process runs. They must already
-    /// have arrived in the page store.
-    pub(super) fn fill_eager(
-        &self,
-        attached: &Attached,
-        stored: &ProcessPages,
-        store: &UnsealedStore,
-    ) -> Result<(), AttachError> {
-        let memory = open_memory(self.pid).map_err(self.step("open the memory"))?;
-        for span in attached.eager.iter() {
-            self.overwrite(&memory, span, &stored.pages, store)?;
-        }
-        Ok(())
+        Ok(Attached { process: *self, uffd, registered, eager, stored: stored.pages })
     }
 
     /// Registers the mappings that have pages in the page store with the userfaultfd. Returns the
@@ -161,7 +165,7 @@ impl RestoredProcess {
                         unsupported.insert(extent.span);
                     }
                 }
-                Err(cause) => return Err(self.step("register the memory")(cause)),
+                Err(cause) => return Err(self.failed_to("register the memory")(cause)),
             }
         }
 
@@ -170,7 +174,7 @@ impl RestoredProcess {
 
     /// Returns the pages in `ranges` that are already present in the process.
     fn present(&self, ranges: &Ranges) -> Result<Ranges, AttachError> {
-        find_present(self.pid, ranges).map_err(self.step("find the present pages"))
+        find_present(self.pid, ranges).map_err(self.failed_to("find the present pages"))
     }
 
     /// Overwrites pages that already exist in the restored process with their content from the page
@@ -191,18 +195,20 @@ impl RestoredProcess {
                 let at = usize::try_from(extent.span.start - start).unwrap_or_default();
                 let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default();
                 let part = &mut content[at..at + bytes];
-                store.read(extent.offset, part).map_err(self.step("read the stored memory"))?;
+                store
+                    .read(extent.offset, part)
+                    .map_err(self.failed_to("read the stored memory"))?;
             }
 
             memory
                 .write_all_at(&content, start)
-                .map_err(self.step("overwrite the present pages"))?;
+                .map_err(self.failed_to("overwrite the present pages"))?;
         }
 
         Ok(())
     }
 
-    fn step(&self, step: &'static str) -> impl FnOnce(io::Error) -> AttachError {
+    fn failed_to(&self, step: &'static str) -> impl FnOnce(io::Error) -> AttachError {
         let process = self.container_pid;
         move |cause| OsError::new(format!("{step} of process {process}"), cause).into()
     }

@@ -52,7 +52,7 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Returns the parts of `extent` whose pages have already arrived in the page store.
-    pub(super) fn present(&self, extent: Extent) -> Vec<Extent> {
+    pub(super) fn arrived_parts(&self, extent: Extent) -> Vec<Extent> {
         self.absent.present(extent)
     }
 
@@ -61,7 +61,7 @@ impl<'a> Fetcher<'a> {
     pub(super) fn request_urgent(&mut self, extent: Extent) {
         if self.connection.is_some() {
             self.outbox.extend(self.absent.request_urgent(extent));
-            self.flush();
+            self.send_requests();
         }
     }
 
@@ -72,8 +72,7 @@ impl<'a> Fetcher<'a> {
         store: &UnsealedStore,
         extents: &[Extent],
     ) -> Result<(), ServeError> {
-        let is_incomplete = |fetcher: &Self, extent: &Extent| fetcher.present(*extent) != [*extent];
-        while extents.iter().any(|extent| is_incomplete(self, extent)) {
+        while !extents.iter().all(|extent| self.has_fully_arrived(*extent)) {
             // Requests are repeated in each pass, because a lost connection forgets them.
             for extent in extents.iter() {
                 self.request_urgent(*extent);
@@ -92,6 +91,10 @@ impl<'a> Fetcher<'a> {
         Ok(())
     }
 
+    fn has_fully_arrived(&self, extent: Extent) -> bool {
+        self.arrived_parts(extent) == [extent]
+    }
+
     /// Processes pending messages from the container's shim and the node agent, writes the received
     /// pages to the page store, and requests more. Returns the received pages by their addresses on
     /// the source node.
@@ -102,10 +105,15 @@ impl<'a> Fetcher<'a> {
         }
 
         let mut received = Vec::new();
+        // A response borrows the buffer while `self` stores it.
         let mut buffer = std::mem::take(&mut self.buffer);
         while let Some(connection) = &self.connection {
             match connection.recv_response(&mut buffer) {
-                Ok(Some(response)) => received.extend(self.store(store, response)?),
+                Ok(Some(response)) => {
+                    if let Some(pages) = self.store_response(store, response)? {
+                        received.push(pages);
+                    }
+                }
                 Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => break,
                 // A broken connection isn't fatal, because the agent connects again.
                 Ok(None) | Err(_) => self.disconnect(),
@@ -113,7 +121,7 @@ impl<'a> Fetcher<'a> {
         }
 
         self.buffer = buffer;
-        self.flush();
+        self.send_requests();
         self.prefetch();
 
         Ok(received)
@@ -130,7 +138,7 @@ impl<'a> Fetcher<'a> {
 
     /// Writes the pages of a response to the page store, as far as they are still absent. Returns
     /// the addresses that the response covers, or `None` if it has no pages.
-    fn store(
+    fn store_response(
         &mut self,
         store: &UnsealedStore,
         response: PageResponse<'_>,
@@ -164,13 +172,13 @@ impl<'a> Fetcher<'a> {
             && let Some(request) = self.absent.next_prefetch()
         {
             self.outbox.push_back(request);
-            self.flush();
+            self.send_requests();
         }
     }
 
     /// Sends as many queued page requests as possible without blocking, so that a slow node agent
     /// doesn't delay other page faults.
-    fn flush(&mut self) {
+    fn send_requests(&mut self) {
         while let (Some(connection), Some(request)) = (&self.connection, self.outbox.front()) {
             match connection.send_request(request) {
                 Ok(()) => drop(self.outbox.pop_front()),

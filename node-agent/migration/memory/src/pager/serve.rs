@@ -78,20 +78,20 @@ struct Client {
     shares_store: bool,
     /// Whether the process is blocked in `fork`, because no file descriptor is free for the child's
     /// userfaultfd.
-    stuck: bool,
+    is_blocked_in_fork: bool,
     gone: bool,
 }
 
 impl Client {
-    fn new(uffd: Uffd, space: AddressSpace, shares_store: bool) -> Self {
+    fn new(uffd: Uffd, space: AddressSpace) -> Self {
         Self {
             uffd,
             space,
             faults: BTreeSet::new(),
             cursor: 0,
             is_cursor_stale: false,
-            shares_store,
-            stuck: false,
+            shares_store: false,
+            is_blocked_in_fork: false,
             gone: false,
         }
     }
@@ -129,22 +129,19 @@ impl<'a> FaultServer<'a> {
     ) -> Self {
         let budget_bytes =
             memory_budget(spaces.iter().map(|(_, space)| space.missing_bytes()).sum());
+        let clients = spaces.into_iter().map(|(uffd, space)| Client::new(uffd, space)).collect();
+        let buffer_bytes = usize::try_from(CHUNK_BYTES.max(FAULT_WINDOW_BYTES)).unwrap_or_default();
+
         Self {
             store,
             fetcher,
-            clients: spaces
-                .into_iter()
-                .map(|(uffd, space)| Client::new(uffd, space, false))
-                .collect(),
+            clients,
             processes,
             fetched: Vec::new(),
             needs_retry: false,
             prune_threshold: PRUNE_THRESHOLD_MIN,
             budget_bytes,
-            buffer: vec![
-                0;
-                usize::try_from(CHUNK_BYTES.max(FAULT_WINDOW_BYTES)).unwrap_or_default()
-            ],
+            buffer: vec![0; buffer_bytes],
             stats: PagerStats::default(),
             out_of_memory_since: None,
         }
@@ -160,6 +157,8 @@ impl<'a> FaultServer<'a> {
             if self.clients.is_empty() || (pause != PollTimeout::None && self.all_exited()) {
                 return Ok(self.stats);
             }
+
+            // At first, give way to the threads that verify and commit the restore.
             if started.elapsed() < YIELD_PERIOD {
                 std::thread::yield_now();
             }
@@ -167,17 +166,20 @@ impl<'a> FaultServer<'a> {
             self.needs_retry = false;
             self.poll_events(pause)?;
             let resolved_all_faults = self.handle_faults()?;
-            let made_progress = self.fill_fetched()? || self.fill_some()?;
+            // Pages that have just arrived go first. The background fill runs if there are none.
+            let mut made_progress = self.fill_fetched()?;
+            if !made_progress {
+                made_progress = self.fill_next_chunk()?;
+            }
 
-            // Go on at once while all goes well. Wait long only if nothing can be done until more
-            // pages arrive from the source node.
-            pause = match (
-                resolved_all_faults && made_progress,
-                made_progress || self.needs_retry || !self.fetcher.has_absent_pages(),
-            ) {
-                (true, _) => PollTimeout::None,
-                (false, true) => PollTimeout::Short,
-                (false, false) => PollTimeout::Long,
+            let only_waits_for_source =
+                !made_progress && !self.needs_retry && self.fetcher.has_absent_pages();
+            pause = if resolved_all_faults && made_progress {
+                PollTimeout::None
+            } else if only_waits_for_source {
+                PollTimeout::Long
+            } else {
+                PollTimeout::Short
             };
         }
     }
@@ -214,24 +216,23 @@ impl<'a> FaultServer<'a> {
             FaultAction::Copy(extent) => {
                 // `extent` includes the faulting page's neighbors. In a post-copy migration, some
                 // of these pages may still be on the source node.
-                let arrived = self.fetcher.present(extent);
-                let Some(extent) =
-                    arrived.into_iter().find(|part| !part.within(page).span.is_empty())
-                else {
+                let arrived = self.fetcher.arrived_parts(extent);
+                let has_page = |part: &Extent| !part.within(page).span.is_empty();
+                let Some(part) = arrived.into_iter().find(has_page) else {
                     self.fetcher.request_urgent(extent);
                     return Ok(false);
                 };
 
-                match self.copy(at, extent)? {
+                match self.copy(at, part)? {
                     // Some neighboring pages can't be filled, so try the faulting page alone.
-                    FillOutcome::MappingChanged => self.copy(at, extent.within(page))?,
+                    FillOutcome::MappingChanged => self.copy(at, part.within(page))?,
                     outcome => outcome,
                 }
             }
-            FaultAction::Zero => client
-                .uffd
-                .zero(address)
-                .map_or_else(|stopped| classify(stopped.cause), |()| FillOutcome::Filled),
+            FaultAction::Zero => match client.uffd.zero(address) {
+                Ok(()) => FillOutcome::Filled,
+                Err(error) => classify(error.cause),
+            },
             FaultAction::Later => FillOutcome::Retry,
         };
 
@@ -262,7 +263,7 @@ impl<'a> FaultServer<'a> {
             (0..self.clients.len()).flat_map(|at| fetched.iter().map(move |span| (at, *span)))
         {
             for extent in self.clients[at].space.missing_in(span) {
-                for part in self.fetcher.present(extent) {
+                for part in self.fetcher.arrived_parts(extent) {
                     self.fill(at, part)?;
                 }
             }
@@ -271,7 +272,7 @@ impl<'a> FaultServer<'a> {
     }
 
     /// Fills one chunk of missing pages in the background. Returns whether it made progress.
-    fn fill_some(&mut self) -> Result<bool, ServeError> {
+    fn fill_next_chunk(&mut self) -> Result<bool, ServeError> {
         for at in 0..self.clients.len() {
             if let Some(next) = self.next(at)
                 && self.fill(at, next)?
@@ -293,7 +294,7 @@ impl<'a> FaultServer<'a> {
         while !client.gone
             && let Some(next) = client.space.next(client.cursor, CHUNK_BYTES)
         {
-            if let Some(part) = self.fetcher.present(next).first() {
+            if let Some(part) = self.fetcher.arrived_parts(next).first() {
                 return Some(*part);
             }
             client.cursor = next.span.end;

@@ -139,15 +139,16 @@ impl AddressSpace {
                 self.vacated.remove(span);
             }
             MappingChange::Moved { from, to } => {
-                let shift = |span: Span| Span {
+                let at_destination = |span: Span| Span {
                     start: span.start - from.start + to,
                     end: span.end - from.start + to,
                 };
-                let moved = self.take(from).into_iter();
-                let missing =
-                    moved.map(|extent| Extent { span: shift(extent.span), ..extent }).collect();
+                let moved = self.take_missing(from).into_iter();
+                let missing = moved
+                    .map(|extent| Extent { span: at_destination(extent.span), ..extent })
+                    .collect();
                 // Every remap is queued. It is applied below if its destination is already free.
-                self.deferred.push(DeferredRemap { at: shift(from), missing });
+                self.deferred.push(DeferredRemap { at: at_destination(from), missing });
             }
         }
 
@@ -157,7 +158,7 @@ impl AddressSpace {
     /// Removes and returns the unfilled pages in the old address range of an `mremap`. If an
     /// earlier `mremap` already vacated that range, takes the pages of the deferred `mremap` events
     /// that move into it instead.
-    fn take(&mut self, from: Span) -> Vec<Extent> {
+    fn take_missing(&mut self, from: Span) -> Vec<Extent> {
         if self.vacated.within(from).next().is_some() {
             return self.deferred.iter_mut().flat_map(|remap| remap.missing.remove(from)).collect();
         }

@@ -15,6 +15,11 @@ pub const SUPPLY_BYTES_MAX: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 32;
 
+/// The first number in a response's header, for each variant of [`PageResponse`].
+const KIND_PAGES: u64 = 0;
+const KIND_ZERO: u64 = 1;
+const KIND_LOST: u64 = 2;
+
 /// A request from the pager (userfaultfd handler) for memory pages that are still on the
 /// migration's source node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,10 +94,10 @@ impl PagerConnection {
             return Ok(None);
         }
 
-        let [process, start, end, rest] = numbers(&bytes);
+        let [process, start, end, rest] = decode_header(&bytes);
         let pages = Span { start, end };
         Ok(Some(PageRequest {
-            process: number(process)?,
+            process: container_pid(process)?,
             pages,
             urgent: rest & 1 == 1,
             left_bytes: rest >> 1,
@@ -106,15 +111,14 @@ impl PagerConnection {
     /// full.
     pub fn send_response(&self, response: PageResponse<'_>) -> io::Result<()> {
         match response {
-            PageResponse::Pages { process, address, bytes } => {
-                self.send([0, process.into(), address, address + bytes.len() as u64], bytes)
-            }
+            PageResponse::Pages { process, address, bytes } => self
+                .send([KIND_PAGES, process.into(), address, address + bytes.len() as u64], bytes),
             PageResponse::Zero { process, pages } => {
-                self.send([1, process.into(), pages.start, pages.end], &[])
+                self.send([KIND_ZERO, process.into(), pages.start, pages.end], &[])
             }
             PageResponse::Lost { reason } => {
                 let shown = reason.floor_char_boundary(SUPPLY_BYTES_MAX);
-                self.send([2, 0, 0, 0], &reason.as_bytes()[..shown])
+                self.send([KIND_LOST, 0, 0, 0], &reason.as_bytes()[..shown])
             }
         }
     }
@@ -138,16 +142,15 @@ impl PagerConnection {
             return Ok(None);
         };
 
-        let [kind, process, start, end] = numbers(header);
-        let process = number(process)?;
+        let [kind, process, start, end] = decode_header(header);
+        let process = container_pid(process)?;
         let pages = Span { start, end };
-        // The numbers are those that `send_response` writes.
         match kind {
-            0 if pages.bytes() == bytes.len() as u64 => {
+            KIND_PAGES if pages.bytes() == bytes.len() as u64 => {
                 Ok(Some(PageResponse::Pages { process, address: start, bytes }))
             }
-            1 => Ok(Some(PageResponse::Zero { process, pages })),
-            2 => Ok(Some(PageResponse::Lost {
+            KIND_ZERO => Ok(Some(PageResponse::Zero { process, pages })),
+            KIND_LOST => Ok(Some(PageResponse::Lost {
                 reason: std::str::from_utf8(bytes).map_err(io::Error::other)?,
             })),
             _ => Err(io::ErrorKind::InvalidData.into()),
@@ -171,12 +174,12 @@ impl PagerConnection {
     }
 }
 
-fn numbers(bytes: &[u8; HEADER_BYTES]) -> [u64; 4] {
+fn decode_header(bytes: &[u8; HEADER_BYTES]) -> [u64; 4] {
     let (chunks, _) = bytes.as_chunks::<8>();
     std::array::from_fn(|at| u64::from_le_bytes(chunks[at]))
 }
 
-fn number(process: u64) -> io::Result<u32> {
+fn container_pid(process: u64) -> io::Result<u32> {
     u32::try_from(process).map_err(io::Error::other)
 }
 

@@ -79,6 +79,7 @@ impl Extents {
         }
 
         debug_assert!(self.within(span).next().is_none(), "stored twice: {span:?}");
+        // A neighbor is merged only if it is adjacent both in memory and in the page store.
         if let Some(next) = self.0.get(&span.end).copied()
             && next.offset == offset + span.bytes()
         {

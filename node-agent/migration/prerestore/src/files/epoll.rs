@@ -33,11 +33,12 @@ impl Epoll {
             if node == 0 {
                 continue;
             }
+            // The tree node is the first member of a watch's `struct epitem`.
             let item = KernelStruct::read("epitem", node)?;
             nodes.extend([item.get::<u64>("rbn.rb_left")?, item.get("rbn.rb_right")?]);
 
             let fd = item.get("ffd.fd")?;
-            let watched_file = raw.survey.ids.get(&item.get("ffd.file")?);
+            let watched_file = raw.survey.ids_by_address.get(&item.get("ffd.file")?);
             let is_current =
                 table.get(&fd).is_some_and(|descriptor| Some(&descriptor.file) == watched_file);
             // A descriptor has at most one current watch, which also bounds the walk.

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +70,7 @@ impl InetSocket {
         let sock = &socket.sock;
         let fd = raw.duplicate()?;
         let settings = Settings::read(socket, &fd, raw)?;
-        let [mut local, mut peer] = addresses(socket)?;
+        let [mut local, peer] = addresses(socket)?;
 
         let error: i32 = sock.get("sk_err")?;
         let role = match (socket.kind, socket.state) {
@@ -77,13 +78,7 @@ impl InetSocket {
             (_, CLOSED) if sock.get::<u8>("sk_shutdown")? == BOTH_WAYS => {
                 // The socket has given up its port, but getsockname(2) still shows this one.
                 local.set_port(u16::from_be(socket.read_as("inet_sock")?.get("inet_sport")?));
-                // Port zero marks a socket that never had a connection. The copy recreates an error
-                // by resetting the connection, so such a socket must have no error pending.
-                if tcp::was_refused(socket)? {
-                    peer.set_port(0);
-                }
-                require(peer.port() != 0 || error == 0, Unsupported::SocketFeature("sk_err"))?;
-                Role::Finished { peer, is_reset: error == libc::ECONNRESET }
+                Role::read_finished(socket, peer, error)?
             }
             (_, SYN_SENT) => Role::Connecting { peer, sequence: tcp::initial_sequence(socket)? },
             (_, CLOSED) => Role::Unconnected,
@@ -91,33 +86,15 @@ impl InetSocket {
             _ => Role::Connection(Connection::read(socket, &fd, [local, peer], raw.survey)?),
         };
 
-        // Of the pending errors, only a reset can be recreated. `EPIPE` needn't be, because a
-        // finished connection fails each write with it anyway.
-        let can_restore_error = matches!(
-            (&role, error),
-            (_, 0) | (Role::Finished { .. }, libc::ECONNRESET | libc::EPIPE)
-        );
-        require(can_restore_error, Unsupported::SocketFeature("sk_err"))?;
+        require(role.can_restore_error(error), Unsupported::SocketFeature("sk_err"))?;
+        let has_chosen_buffers = socket.has_chosen_buffers()?;
+        role.check_nothing_left_behind(socket, &fd)?;
 
-        // Only an open connection can be restored with queued data. A listener must have no
-        // connections that wait for accept(2).
-        let mut needs_buffers = socket.has_chosen_buffers()?;
-        match &role {
-            Role::Connection(connection) => needs_buffers |= connection.is_busy(),
-            Role::Finished { .. } => {
-                require(rustix::io::ioctl_fionread(&fd)? == 0, Unsupported::TcpState(CLOSED))?
-            }
-            _ => require_unset(sock, &["sk_shutdown", "sk_ack_backlog"])?,
-        }
+        let is_busy = matches!(&role, Role::Connection(connection) if connection.is_busy());
         let shares_port =
             sock.is_set("sk_reuseport_cb")? || sock.is_set("__sk_common.skc_reuseport")?;
-        Ok(Self {
-            local,
-            role,
-            shares_port,
-            settings,
-            buffers: needs_buffers.then_some(socket.buffers()?),
-        })
+        let buffers = (has_chosen_buffers || is_busy).then_some(socket.buffers()?);
+        Ok(Self { local, role, shares_port, settings, buffers })
     }
 
     pub(super) fn stage(&self) -> Stage {
@@ -142,47 +119,60 @@ impl InetSocket {
         self.settings.owner.restore(fd, script);
         self.settings.set_options(fd, |option| !SET_LAST.contains(&option), script)?;
 
-        if let Role::Connection(connection) = &self.role {
-            // The buffers are as large as possible for now, so that the queued data fits.
-            resize_buffers(fd, self.buffers.map(|_| [BUFFER_BYTES_MAX; 2]), script)?;
-            connection.repair(fd, self.local, script)?;
-
-            // The receive buffer gets its real size at once. A peer inside the task may resume
-            // first, and must not find more space than there was.
-            let sizes = self.buffers.map(|[_, receive_bytes]| [BUFFER_BYTES_MAX, receive_bytes]);
-            return resize_buffers(fd, sizes, script);
-        }
-
-        if let Role::Finished { peer, is_reset } = self.role {
-            // Port zero means that there never was a connection.
-            if peer.port() != 0 {
-                tcp::reset(fd, [self.local, peer], spare_fd, script)?;
+        match &self.role {
+            Role::Connection(connection) => self.repair_connection(connection, fd, script)?,
+            Role::Finished { peer, is_reset } => {
+                // Port zero means that there never was a connection.
+                if peer.port() != 0 {
+                    tcp::reset(fd, [self.local, *peer], spare_fd, script)?;
+                }
+                if !*is_reset {
+                    // The reset has left an `ECONNRESET` that the original doesn't have.
+                    clear_pending_error(fd, script);
+                }
+                call!(script, shutdown(fd, libc::SHUT_RDWR)).tolerating(libc::ENOTCONN);
             }
-            // Reading `SO_ERROR` clears the `ECONNRESET` that the reset has left.
-            if !is_reset {
-                call!(script, getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, [0_u32], [4_u32]));
+            Role::Listener { backlog } => {
+                self.restore_binding(fd, script)?;
+                call!(script, listen(fd, *backlog));
             }
-
-            call!(script, shutdown(fd, libc::SHUT_RDWR)).tolerating(libc::ENOTCONN);
-            return Ok(());
+            Role::Udp { peer: Some(peer) } => {
+                self.restore_binding(fd, script)?;
+                let address = encode(*peer);
+                call!(script, connect(fd, &address[..], address.len()));
+            }
+            Role::Udp { peer: None } | Role::Unconnected | Role::Connecting { .. } => {
+                self.restore_binding(fd, script)?;
+            }
         }
 
-        // A socket that was never bound has neither a port nor an address.
-        if self.local.port() != 0 || !self.local.ip().is_unspecified() {
-            self.bind(fd, script)?;
-        }
-        if let Role::Listener { backlog } = self.role {
-            call!(script, listen(fd, backlog));
-        } else if let Role::Udp { peer: Some(peer) } = self.role {
-            let peer = encode(peer);
-            call!(script, connect(fd, &peer[..], peer.len()));
-        }
         Ok(())
     }
 
-    /// The task may have changed the options that once allowed this.
-    fn bind(&self, fd: i32, script: &mut Script) -> Result<()> {
+    fn repair_connection(
+        &self,
+        connection: &Connection,
+        fd: i32,
+        script: &mut Script,
+    ) -> Result<()> {
+        // The buffers are as large as possible for now, so that the queued data fits.
+        resize_buffers(fd, self.buffers.map(|_| [BUFFER_BYTES_MAX; 2]), script)?;
+        connection.repair(fd, self.local, script)?;
+
+        // The receive buffer gets its real size at once. A peer inside the task may resume first,
+        // and must not find more space than there was.
+        let sizes = self.buffers.map(|[_, receive_bytes]| [BUFFER_BYTES_MAX, receive_bytes]);
+        resize_buffers(fd, sizes, script)
+    }
+
+    /// Binds the socket, if the original was bound. The task may have changed the options that once
+    /// allowed this.
+    fn restore_binding(&self, fd: i32, script: &mut Script) -> Result<()> {
         const FREEBIND: (i32, i32) = (libc::IPPROTO_IP, libc::IP_FREEBIND);
+
+        if self.local.port() == 0 && self.local.ip().is_unspecified() {
+            return Ok(());
+        }
 
         set_flag(fd, (libc::SOL_SOCKET, libc::SO_REUSEADDR), true, script);
         set_flag(fd, (libc::SOL_SOCKET, libc::SO_REUSEPORT), self.shares_port, script);
@@ -208,6 +198,45 @@ impl InetSocket {
         resize_buffers(fd, self.buffers, script)?;
         self.settings.set_options(fd, |option| SET_LAST.contains(&option), script)
     }
+}
+
+impl Role {
+    /// Reads the role of a TCP socket whose connection has ended, or was refused. `error` is its
+    /// pending errno, or zero.
+    fn read_finished(socket: &RawSocket, mut peer: SocketAddr, error: i32) -> Result<Self> {
+        // Port zero marks a socket that never had a connection. The copy recreates an error by
+        // resetting the connection, so such a socket must have no error pending.
+        if tcp::was_refused(socket)? {
+            peer.set_port(0);
+        }
+        require(peer.port() != 0 || error == 0, Unsupported::SocketFeature("sk_err"))?;
+
+        Ok(Self::Finished { peer, is_reset: error == libc::ECONNRESET })
+    }
+
+    /// Of the pending errors, only a reset can be recreated. `EPIPE` needn't be, because a finished
+    /// connection fails each write with it anyway.
+    fn can_restore_error(&self, error: i32) -> bool {
+        let is_finished = matches!(self, Self::Finished { .. });
+        error == 0 || (is_finished && matches!(error, libc::ECONNRESET | libc::EPIPE))
+    }
+
+    /// Fails for what only an open connection is restored with: unread TCP data, or a partial
+    /// shutdown. Also fails if clients wait for accept(2).
+    fn check_nothing_left_behind(&self, socket: &RawSocket, fd: &OwnedFd) -> Result<()> {
+        match self {
+            Self::Connection(_) => Ok(()),
+            Self::Finished { .. } => {
+                require(rustix::io::ioctl_fionread(fd)? == 0, Unsupported::TcpState(CLOSED))
+            }
+            _ => require_unset(&socket.sock, &["sk_shutdown", "sk_ack_backlog"]),
+        }
+    }
+}
+
+/// Reading `SO_ERROR` clears it.
+fn clear_pending_error(fd: i32, script: &mut Script) {
+    call!(script, getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, [0_u32], [4_u32]));
 }
 
 /// Refuses IP options, multicast groups, BPF programs that choose a listener, corked UDP data, TCP

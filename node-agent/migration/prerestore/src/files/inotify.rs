@@ -14,7 +14,7 @@ use super::survey::RawFile;
 use crate::budget::WATCHES_MAX;
 use crate::container::SourceSpec;
 use crate::error::{Error, Result, Unsupported, require};
-use crate::paths::{NamedFile, Root, is_allowed};
+use crate::paths::{NamedFile, Root, is_safe_to_open};
 use crate::script::{Script, call};
 
 /// A migration would cause these events itself.
@@ -62,7 +62,7 @@ impl Inotify {
     /// Comes after all files have been created and opened.
     pub(super) fn restore_watches(&self, fd: i32, script: &mut Script) -> Result<()> {
         for Watch { number, mask, file } in &self.watches {
-            require(is_allowed(file.path()), Error::Invalid("path"))?;
+            require(is_safe_to_open(file.path()), Error::Invalid("path"))?;
             call!(script, ioctl(fd, INOTIFY_IOC_SETNEXTWD, *number));
             call!(script, inotify_add_watch(fd, &*file.path, mask | libc::IN_DONT_FOLLOW))
                 .returning(*number);
@@ -83,7 +83,7 @@ impl Watch {
             }
         }
 
-        let path = find(&watched_inode(mark)?, root, &spec.container.mounts)?;
+        let path = find_path(&watched_inode(mark)?, root, &spec.container.mounts)?;
         let path = CString::new(path.into_os_string().into_vec()).map_err(io::Error::from)?;
         Ok(Self {
             number: mark.get("wd")?,
@@ -103,10 +103,13 @@ fn watched_inode(mark: &KernelStruct) -> io::Result<KernelStruct> {
 }
 
 /// Finds an inode's path in the container. `mounts` are the container's mount points.
-fn find(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf> {
+fn find_path(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf> {
     let inode_number: u64 = inode.get("i_ino")?;
     let device = stat_device(inode.follow("i_sb", "super_block")?.get("s_dev")?);
-    let names = names_of(inode)?;
+    let names = path_components(inode)?;
+    let leads_to_inode = |path: &Path| {
+        root.metadata(path).is_ok_and(|found| found.dev() == device && found.ino() == inode_number)
+    };
 
     for mount in [Path::new("/")].into_iter().chain(mounts.iter().map(PathBuf::as_path)) {
         if !root.metadata(mount).is_ok_and(|mount_root| mount_root.dev() == device) {
@@ -118,11 +121,7 @@ fn find(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf
         for skipped in 0..=names.len() {
             let mut path = mount.to_owned();
             path.extend(&names[skipped..]);
-            if is_allowed(&path)
-                && root
-                    .metadata(&path)
-                    .is_ok_and(|found| [found.dev(), found.ino()] == [device, inode_number])
-            {
+            if is_safe_to_open(&path) && leads_to_inode(&path) {
                 return Ok(path);
             }
         }
@@ -132,7 +131,7 @@ fn find(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf
 }
 
 /// Returns the components of an inode's path in its file system.
-fn names_of(inode: &KernelStruct) -> Result<Vec<OsString>> {
+fn path_components(inode: &KernelStruct) -> Result<Vec<OsString>> {
     let alias = inode.get("i_dentry.first")?;
     require(alias != 0, Unsupported::Inotify)?;
     let mut dentry = KernelStruct::read_around("dentry", "d_u.d_alias", alias)

@@ -66,7 +66,10 @@ impl Pipe {
                 Ends { reader: end, writer: end }
             }
             None => {
-                let [reader, writer] = [tables.next_fd(), tables.next_fd()];
+                // The two descriptors are known in advance, so the array that pipe2(2) fills is
+                // never read.
+                let reader = tables.next_fd();
+                let writer = tables.next_fd();
                 call!(tables.script, pipe2([0_u32; 2], libc::O_NONBLOCK));
                 Ends { reader: tables.park(reader), writer: tables.park(writer) }
             }
@@ -86,10 +89,10 @@ impl Pipe {
 }
 
 impl Ends {
-    pub(super) fn release(self, tables: &mut Tables<'_>) {
-        tables.release(self.reader);
+    pub(super) fn close(self, tables: &mut Tables<'_>) {
+        tables.close_parked(self.reader);
         if self.writer.fd != self.reader.fd {
-            tables.release(self.writer);
+            tables.close_parked(self.writer);
         }
     }
 
@@ -97,8 +100,8 @@ impl Ends {
     /// opened.
     pub(super) fn open(&self, flags: i32, tables: &mut Tables<'_>) -> i32 {
         match flags & (OPENED | libc::O_ACCMODE) {
-            libc::O_RDONLY => tables.fetch(self.reader),
-            libc::O_WRONLY => tables.fetch(self.writer),
+            libc::O_RDONLY => tables.duplicate(self.reader),
+            libc::O_WRONLY => tables.duplicate(self.writer),
             _ => tables.reopen(self.writer, flags & libc::O_ACCMODE),
         }
     }

@@ -21,7 +21,7 @@ use super::{Files, Object, OpenFile, SignalRecipient};
 use crate::Id;
 use crate::container::Container;
 use crate::error::{Result, Unsupported, require};
-use crate::paths::{Linked, Resolver};
+use crate::paths::{Linked, Resolver, UnnamedFile};
 
 /// The number of files that are worth another thread.
 const FILES_PER_JOB: usize = 64;
@@ -46,9 +46,9 @@ pub(crate) fn check(container: &Container, resolver: &Resolver) -> Result<()> {
     let untouched = Loopback::new();
     let survey = Survey::new(container, resolver, &untouched)?;
     for home in survey.homes.iter() {
-        survey.open(*home)?.kind().map(drop)?;
+        survey.open(*home)?.classify().map(drop)?;
     }
-    survey.ensure_room()
+    survey.ensure_spare_fds()
 }
 
 /// Reads the files of a frozen container, whose network must be cut off.
@@ -59,12 +59,12 @@ pub(crate) fn read(
     loopback: &Loopback,
 ) -> Result<Files> {
     let survey = Survey::new(container, resolver, loopback)?;
-    let found = map_in_parallel(survey.homes.chunks(FILES_PER_JOB), |homes| {
+    // A home is the first descriptor of an open file, so each file is read once.
+    let results = map_in_parallel(survey.homes.chunks(FILES_PER_JOB), |homes| {
         homes.iter().map(|home| survey.open(*home)?.read()).collect::<Result<Vec<_>>>()
     });
-
-    let found = found.into_iter().collect::<Result<Vec<_>>>()?;
-    survey.ensure_room()?;
+    let found = results.into_iter().collect::<Result<Vec<_>>>()?;
+    survey.ensure_spare_fds()?;
 
     let mut files = Files {
         tables: survey.tables,
@@ -95,7 +95,7 @@ pub(crate) fn read(
 impl RawFile<'_> {
     /// Classifies the file, and fails if its kind isn't supported. This has no effect on the file,
     /// so it is safe while the container runs.
-    fn kind(&self) -> Result<Kind> {
+    fn classify(&self) -> Result<Kind> {
         let file_type = self.inode.get::<u32>("i_mode")? & libc::S_IFMT;
         // An `O_PATH` descriptor only names a file, whatever the file's type.
         let allows_io = self.flags()? & libc::O_PATH == 0;
@@ -109,50 +109,61 @@ impl RawFile<'_> {
         }
 
         require(!self.has_lease()?, Unsupported::Lock)?;
-        let key = [self.file.get("f_path.mnt")?, self.file.get("f_path.dentry")?];
-        let linked = self
-            .survey
-            .resolver
-            .resolve(key, || self.process.proc_path(format_args!("fd/{}", self.fd)))?;
+        let mount_and_dentry = [self.file.get("f_path.mnt")?, self.file.get("f_path.dentry")?];
+        let link = || self.process.proc_path(format_args!("fd/{}", self.fd));
+        let linked = self.survey.resolver.resolve(mount_and_dentry, link)?;
 
-        // Pipes and anonymous inodes are recognized by the text of their link in `/proc`. For files
-        // with a path, the text stays empty, which selects the last case below.
-        let link_text = match &linked {
-            // Only the description that memfd_create(2) returns is writable without the kernel
-            // counting it as a writer.
-            Linked::Unnamed(file) if file.directory.is_none() && self.is_uncounted_writer()? => {
-                return Ok(Kind::Plain(Object::Memfd(file.inode())));
-            }
-            Linked::Unnamed(file) => {
-                let is_linkable = file.directory.is_some()
-                    && self.process.threads[0].handle.is_linkable(self.fd)?;
-                return Ok(Kind::Plain(Object::Unnamed { inode: file.inode(), is_linkable }));
-            }
-            Linked::Other(link_text) if allows_io => link_text.to_str().unwrap_or_default(),
-            _ => "",
-        };
+        if let Linked::Unnamed(file) = &linked {
+            return Ok(Kind::Plain(self.unnamed_object(file)?));
+        }
+        if allows_io
+            && let Linked::Other(link_text) = &linked
+            && let Some(kind) = self.classify_by_link(link_text.to_str().unwrap_or_default())?
+        {
+            return Ok(kind);
+        }
 
-        Ok(match link_text {
+        // All other files must have a path by which the copy can open them.
+        let file = linked.named()?;
+        // A position in a directory may mean another entry on the target.
+        let is_being_listed = file_type == libc::S_IFDIR && self.file.is_set("f_pos")?;
+        require(!is_being_listed, Unsupported::File(file.path().into()))?;
+        Ok(Kind::Plain(Object::Named(file)))
+    }
+
+    /// Describes this open file of a memfd or a deleted file.
+    fn unnamed_object(&self, file: &UnnamedFile) -> Result<Object> {
+        let is_memfd = file.directory.is_none();
+        // Only the description that memfd_create(2) returns is writable without the kernel counting
+        // it as a writer.
+        if is_memfd && self.is_uncounted_writer()? {
+            return Ok(Object::Memfd(file.inode()));
+        }
+
+        let is_linkable = !is_memfd && self.process.threads[0].handle.is_linkable(self.fd)?;
+        Ok(Object::Unnamed { inode: file.inode(), is_linkable })
+    }
+
+    /// Recognizes the supported pipes and anonymous inodes by the text of their link in `/proc`.
+    fn classify_by_link(&self, link_text: &str) -> Result<Option<Kind>> {
+        let kind = match link_text {
             "anon_inode:inotify" => Kind::Plain(Object::Inotify(Inotify::read(self)?)),
-            "anon_inode:[pidfd]" => Kind::Plain(Object::Pidfd(
-                self.pidfd_process()?.ok_or(Unsupported::File(link_text.into()))?,
-            )),
+            "anon_inode:[pidfd]" => {
+                let process = self.pidfd_process()?.ok_or(Unsupported::File(link_text.into()))?;
+                Kind::Plain(Object::Pidfd(process))
+            }
             "anon_inode:[eventpoll]" => Kind::Epoll,
             "anon_inode:[eventfd]" => Kind::Event(EventKind::Counter),
             "anon_inode:[signalfd]" => Kind::Event(EventKind::Signals),
             "anon_inode:[timerfd]" => Kind::Event(EventKind::Timer),
-            // A pipe in packet mode (`O_DIRECT`) is refused below, as it has no path.
+            // A pipe in packet mode (`O_DIRECT`) isn't supported.
             _ if link_text.starts_with("pipe:") && self.flags()? & libc::O_DIRECT == 0 => {
                 Kind::Pipe
             }
-            _ => {
-                let file = linked.named()?;
-                // A position in a directory may mean another entry on the target.
-                let is_being_listed = file_type == libc::S_IFDIR && self.file.is_set("f_pos")?;
-                require(!is_being_listed, Unsupported::File(file.path().into()))?;
-                Kind::Plain(Object::Named(file))
-            }
-        })
+            _ => return Ok(None),
+        };
+
+        Ok(Some(kind))
     }
 
     /// Reads the state of one open file, and counts its size against the limit for the frozen
@@ -160,7 +171,7 @@ impl RawFile<'_> {
     fn read(&self) -> Result<Found> {
         let mut pipe = None;
         let mut position = 0;
-        let object = match self.kind()? {
+        let object = match self.classify()? {
             Kind::Plain(object) => {
                 if self.inode.get::<u32>("i_mode")? & libc::S_IFMT == libc::S_IFREG {
                     position = self.file.get("f_pos")?;
@@ -229,14 +240,16 @@ impl RawFile<'_> {
 
         let IoSignals { signal, owner: [kind, pid], users } =
             io_signals(self.duplicate()?.as_fd())?;
-        let mut recipient =
-            SignalRecipient { kind: kind.unsigned_abs(), process: 0, users: [0; 2], signal };
+        let kind = kind.unsigned_abs();
         // Zero means that the file has no owner, as after `F_SETSIG` alone.
-        if pid != 0 {
-            let Survey { container, spec, .. } = self.survey;
-            recipient.process = container.by_pid(pid).ok_or(Unsupported::Signal(libc::SIGIO))?.id;
-            recipient.users = [spec.inside(users[0])?, spec.inside(users[1])?];
+        if pid == 0 {
+            return Ok(Some(SignalRecipient { kind, process: 0, users: [0; 2], signal }));
         }
-        Ok(Some(recipient))
+
+        let Survey { container, spec, .. } = self.survey;
+        let process = container.by_pid(pid).ok_or(Unsupported::Signal(libc::SIGIO))?.id;
+        let [real_user, effective_user] = users;
+        let users = [spec.id_in_container(real_user)?, spec.id_in_container(effective_user)?];
+        Ok(Some(SignalRecipient { kind, process, users, signal }))
     }
 }

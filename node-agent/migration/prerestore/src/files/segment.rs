@@ -58,7 +58,8 @@ impl Segment {
         let mut tcp = [self.from.port(), self.to.port()].map(u16::to_be_bytes).concat();
         tcp.extend([self.sequence, self.acknowledged].map(u32::to_be_bytes).concat());
         // The header's length is counted in 32-bit words, in the upper four bits.
-        tcp.extend([TCP_BYTES << 2, self.flags]);
+        let data_offset = (TCP_BYTES / 4) << 4;
+        tcp.extend([data_offset, self.flags]);
         tcp.extend(self.window.to_be_bytes());
         // The checksum also covers a pseudo-header of addresses, protocol and length.
         tcp.extend(

@@ -27,11 +27,11 @@ impl Settings {
         require_unset(sock, &["sk_error_queue.qlen", "sk_zckey"])?;
 
         // Queues are read by peeking, which would move an offset set with `SO_PEEK_OFF`.
-        require(
-            sock.get::<u32>("sk_peek_off")?.cast_signed() < 0,
-            Unsupported::SocketFeature("sk_peek_off"),
-        )?;
+        let has_peek_offset = sock.get::<u32>("sk_peek_off")?.cast_signed() >= 0;
+        require(!has_peek_offset, Unsupported::SocketFeature("sk_peek_off"))?;
 
+        // Some options are read only from listeners, and a socket may have got them before it
+        // calls listen(2).
         let may_listen_later = *state == CLOSED && !sock.is_set("sk_shutdown")?;
         let handle = Socket {
             fd: fd.as_fd(),

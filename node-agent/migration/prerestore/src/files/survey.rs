@@ -27,7 +27,7 @@ pub(super) struct Survey<'a> {
     pub(super) resolver: &'a Resolver,
     pub(super) tables: BTreeMap<Id, Table>,
     /// By the address of the `struct file`.
-    pub(super) ids: HashMap<u64, FileId>,
+    pub(super) ids_by_address: HashMap<u64, FileId>,
     pub(super) homes: Vec<Home<'a>>,
     pidfds: BTreeMap<Id, OwnedFd>,
     /// Counts the inotify watches.
@@ -68,7 +68,7 @@ impl<'a> Survey<'a> {
             spec: &resolver.spec,
             resolver,
             tables: BTreeMap::new(),
-            ids: HashMap::new(),
+            ids_by_address: HashMap::new(),
             homes: Vec::new(),
             pidfds: BTreeMap::new(),
             watches: AtomicUsize::new(0),
@@ -98,33 +98,29 @@ impl<'a> Survey<'a> {
         const TABLE_SIZE_MAX: usize = 1 << 22;
 
         let fdtable = process.file_table()?;
-        let size = fdtable.get("max_fds")?;
+        let size: usize = fdtable.get("max_fds")?;
         require(size <= TABLE_SIZE_MAX, Unsupported::Size)?;
-        let addresses = words(&read_kernel(fdtable.get("fd")?, size * 8)?);
-        let close_on_exec_bits =
-            read_kernel(fdtable.get("close_on_exec")?, usize::div_ceil(size, 8))?;
+        let file_addresses = words(&read_kernel(fdtable.get("fd")?, size * 8)?);
+        let close_on_exec_bits = read_kernel(fdtable.get("close_on_exec")?, size.div_ceil(8))?;
 
         let mut table = Table::new();
-        for (fd, (index, address)) in (0..).zip(addresses.into_iter().enumerate()) {
+        for (index, address) in file_addresses.into_iter().enumerate() {
             // The descriptor isn't open.
             if address == 0 {
                 continue;
             }
+            let fd = i32::try_from(index).map_err(|_| Unsupported::Size)?;
 
             // A file that is seen for the first time gets the next ID, which is its index in
             // `homes`.
-            let file = *self.ids.entry(address).or_insert(self.homes.len());
-            if file == self.homes.len() {
+            let next_id = self.homes.len();
+            let file = *self.ids_by_address.entry(address).or_insert(next_id);
+            if file == next_id {
                 self.homes.push(Home { process, fd, address });
             }
 
-            table.insert(
-                fd,
-                Descriptor {
-                    file,
-                    closes_on_exec: close_on_exec_bits[index / 8] >> (index % 8) & 1 == 1,
-                },
-            );
+            let closes_on_exec = close_on_exec_bits[index / 8] & (1 << (index % 8)) != 0;
+            table.insert(fd, Descriptor { file, closes_on_exec });
         }
 
         self.tables.insert(process.id, table);
@@ -134,7 +130,7 @@ impl<'a> Survey<'a> {
 
     /// While it is built, a process holds a pidfd of each that it takes files from, and init holds
     /// all files without a name.
-    pub(super) fn ensure_room(&self) -> Result<()> {
+    pub(super) fn ensure_spare_fds(&self) -> Result<()> {
         for (&id, table) in &self.tables {
             let donors: BTreeSet<_> =
                 table.values().map(|one| self.homes[one.file].process.id).collect();

@@ -1,8 +1,9 @@
 //! Gets each open file to its descriptors.
 //!
 //! The kernel gives a new file the lowest free descriptor, so a model of the tables knows each
-//! call's result in advance. A new descriptor is at once *settled* at the numbers that the task has
-//! for it, or *parked* at one that the task doesn't use. So no wanted number is ever in the way.
+//! call's result in advance. A new descriptor is at once *installed* at the numbers that the task
+//! has for it, or *parked* at one that the task doesn't use. So no wanted number is ever in the
+//! way.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ pub(super) struct Tables<'a> {
 
 #[derive(Default)]
 struct ProcessTable {
-    /// The descriptors that aren't settled yet, and whether they close on exec.
+    /// The descriptors that aren't installed yet, and whether they close on exec.
     missing: BTreeMap<FileId, Vec<(i32, bool)>>,
     wanted: BTreeSet<i32>,
     open: BTreeSet<i32>,
@@ -41,11 +42,11 @@ struct ProcessTable {
 
 impl<'a> Tables<'a> {
     /// Models the copy's descriptor tables, which must become the `wanted` ones. They start empty,
-    /// except for the descriptors that init has `held`. The caller must park those first.
+    /// except for the descriptors `held_by_init`. The caller must park those first.
     pub(super) fn new(
         wanted: &BTreeMap<Id, Table>,
         file_count: usize,
-        held: impl Iterator<Item = i32>,
+        held_by_init: impl Iterator<Item = i32>,
         script: &'a mut Script,
     ) -> Result<Self> {
         let mut processes = BTreeMap::<Id, ProcessTable>::new();
@@ -61,28 +62,25 @@ impl<'a> Tables<'a> {
                 }
 
                 table.wanted.insert(fd);
-                table
-                    .missing
-                    .entry(descriptor.file)
-                    .or_default()
-                    .push((fd, descriptor.closes_on_exec));
+                let missing_fds = table.missing.entry(descriptor.file).or_default();
+                missing_fds.push((fd, descriptor.closes_on_exec));
             }
         }
 
         require(homes.len() == file_count, Error::Invalid("number of files"))?;
 
-        processes.entry(INIT).or_default().open.extend(held);
+        processes.entry(INIT).or_default().open.extend(held_by_init);
         Ok(Self { script, processes, homes })
     }
 
     /// Switches to a file's first process, and returns its descriptor there.
-    pub(super) fn visit(&mut self, file: FileId) -> i32 {
+    pub(super) fn switch_to_home(&mut self, file: FileId) -> i32 {
         self.script.switch_to(self.homes[file].process);
         self.homes[file].fd
     }
 
-    /// Returns whether a file is settled in its first process.
-    pub(super) fn has(&self, file: FileId) -> bool {
+    /// Returns whether a file is installed in its first process.
+    pub(super) fn is_created(&self, file: FileId) -> bool {
         !self.processes[&self.homes[file].process].missing.contains_key(&file)
     }
 
@@ -120,14 +118,14 @@ impl<'a> Tables<'a> {
     }
 
     /// Returns a new descriptor for the same description.
-    pub(super) fn fetch(&mut self, from: Place) -> i32 {
+    pub(super) fn duplicate(&mut self, from: Place) -> i32 {
         let pidfd = self.pidfd(from.process);
         let fd = self.next_fd();
         call!(self.script, pidfd_getfd(pidfd, from.fd, 0)).returning(fd);
         fd
     }
 
-    pub(super) fn settle(&mut self, file: FileId, new: i32) {
+    pub(super) fn install(&mut self, file: FileId, new: i32) {
         let wanted = self.table().missing.remove(&file).unwrap_or_default();
         for &(fd, closes_on_exec) in &wanted {
             if fd == new {
@@ -143,16 +141,16 @@ impl<'a> Tables<'a> {
         }
     }
 
-    /// Settles a file that is parked in any process.
-    pub(super) fn deliver(&mut self, file: FileId, parked: Place) {
-        self.visit(file);
-        let fd = self.fetch(parked);
-        self.settle(file, fd);
-        self.release(parked);
+    /// Installs a file that is parked in any process.
+    pub(super) fn install_parked(&mut self, file: FileId, parked: Place) {
+        self.switch_to_home(file);
+        let fd = self.duplicate(parked);
+        self.install(file, fd);
+        self.close_parked(parked);
     }
 
     /// Closes a parked descriptor early, since it counts against the task's limit.
-    pub(super) fn release(&mut self, parked: Place) {
+    pub(super) fn close_parked(&mut self, parked: Place) {
         self.script.switch_to(parked.process);
         self.close(parked.fd);
     }
@@ -182,13 +180,13 @@ impl<'a> Tables<'a> {
     }
 
     /// Gives the files to their other processes, and closes all that is parked.
-    pub(super) fn complete(&mut self) {
+    pub(super) fn install_in_other_processes(&mut self) {
         self.script.push(Step::Barrier);
         for process in self.processes.keys().copied().collect::<Vec<_>>() {
             self.script.switch_to(process);
             while let Some(&file) = self.table().missing.keys().next() {
-                let fd = self.fetch(self.homes[file]);
-                self.settle(file, fd);
+                let fd = self.duplicate(self.homes[file]);
+                self.install(file, fd);
             }
 
             let table = self.table();

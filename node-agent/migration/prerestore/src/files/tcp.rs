@@ -96,40 +96,15 @@ impl Connection {
         }
 
         let tcp = socket.read_as("tcp_sock")?;
-        let state = tcp.get("inet_conn.icsk_inet.sk.__sk_common.skc_state")?;
-        let (has_own_fin, has_peer_fin) = match state {
-            ESTABLISHED => (false, false),
-            FIN_WAIT_1 | FIN_WAIT_2 => (true, false),
-            // Replaying the peer's FIN takes an IPv4 option. See `receive_fin`.
-            CLOSE_WAIT | LAST_ACK | CLOSING if peer.ip().to_canonical().is_ipv4() => {
-                (state != CLOSE_WAIT, true)
-            }
-            _ => return Err(Unsupported::TcpState(state).into()),
-        };
+        let state: u8 = tcp.get("inet_conn.icsk_inet.sk.__sk_common.skc_state")?;
+        let has_own_fin = matches!(state, FIN_WAIT_1 | FIN_WAIT_2 | LAST_ACK | CLOSING);
+        let has_peer_fin = matches!(state, CLOSE_WAIT | LAST_ACK | CLOSING);
+        require(state == ESTABLISHED || has_own_fin || has_peer_fin, Unsupported::TcpState(state))?;
+        // Replaying the peer's FIN takes an IPv4 option. See `receive_fin`.
+        require(!has_peer_fin || peer.ip().to_canonical().is_ipv4(), Unsupported::TcpState(state))?;
 
-        let next_expected: u32 = tcp.get("rcv_nxt")?;
-        let incoming = Incoming {
-            // A FIN takes up one sequence number.
-            end: next_expected.wrapping_sub(has_peer_fin.into()),
-            unread: if next_expected == tcp.get::<u32>("copied_seq")? {
-                ByteBuf::new()
-            } else {
-                unread_bytes(fd)?.into()
-            },
-            has_fin: has_peer_fin,
-            // The lowest bit is `RCV_SHUTDOWN`.
-            is_shut_down: socket.sock.get::<u8>("sk_shutdown")? & 1 != 0,
-        };
-        // These are the fields of `struct tcp_repair_window`. They are clamped, because the kernel
-        // checks them against each other and against the connection before its FIN.
-        let window = [
-            earlier(tcp.get("snd_wl1")?, incoming.end),
-            tcp.get("snd_wnd")?,
-            tcp.get::<u32>("max_window")?.max(tcp.get("snd_wnd")?),
-            // A closed window wouldn't take the FIN.
-            tcp.get::<u32>("rcv_wnd")? + u32::from(has_peer_fin),
-            earlier(tcp.get("rcv_wup")?, incoming.end),
-        ];
+        let incoming = Incoming::read(socket, &tcp, fd, has_peer_fin)?;
+        let window = read_window(&tcp, &incoming)?;
         let outgoing = Outgoing::read(&tcp, fd, has_own_fin)?;
 
         // A packet that arrived while the queues were read would make them disagree with the
@@ -158,19 +133,19 @@ impl Connection {
         let unread_bytes =
             u32::try_from(incoming.unread.len()).map_err(|_| Error::Invalid("queue"))?;
 
-        set(fd, TCP_REPAIR, [REPAIR_ON], script);
-        set(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
-        set(fd, TCP_QUEUE_SEQ, [outgoing.start], script);
-        set(fd, TCP_REPAIR_QUEUE, [RECEIVE_QUEUE], script);
-        set(fd, TCP_QUEUE_SEQ, [incoming.end.wrapping_sub(unread_bytes)], script);
+        set_tcp_option(fd, TCP_REPAIR, [REPAIR_ON], script);
+        set_tcp_option(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
+        set_tcp_option(fd, TCP_QUEUE_SEQ, [outgoing.start], script);
+        set_tcp_option(fd, TCP_REPAIR_QUEUE, [RECEIVE_QUEUE], script);
+        set_tcp_option(fd, TCP_QUEUE_SEQ, [incoming.end.wrapping_sub(unread_bytes)], script);
 
         // Without a handshake, the socket would settle for segments of 536 bytes.
-        set(fd, TCP_MAXSEG, [self.negotiated.segment_bytes.clamp(88, 32767)], script);
+        set_tcp_option(fd, TCP_MAXSEG, [self.negotiated.segment_bytes.clamp(88, 32767)], script);
         connect_in_repair(fd, [local, self.peer], script);
         self.negotiated.restore(fd, script);
 
         send(fd, &incoming.unread, script);
-        set(fd, TCP_REPAIR_WINDOW, self.window, script);
+        set_tcp_option(fd, TCP_REPAIR_WINDOW, self.window, script);
         Ok(())
     }
 
@@ -191,7 +166,7 @@ impl Connection {
 
         // In repair mode, data and a FIN are queued as if they had been sent already.
         if !outgoing.unacknowledged.is_empty() || outgoing.fin == Fin::Sent {
-            set(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
+            set_tcp_option(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
             send(fd, &outgoing.unacknowledged, script);
         }
         if outgoing.fin == Fin::Sent {
@@ -199,12 +174,9 @@ impl Connection {
         }
 
         // The peer's answer to a window probe restarts a transfer. An idle connection needs none.
-        set(
-            fd,
-            TCP_REPAIR,
-            [if outgoing.is_empty() { REPAIR_OFF } else { REPAIR_OFF_WITH_PROBE }],
-            script,
-        );
+        let repair_off = if outgoing.is_empty() { REPAIR_OFF } else { REPAIR_OFF_WITH_PROBE };
+        set_tcp_option(fd, TCP_REPAIR, [repair_off], script);
+
         // What the original hadn't sent yet is now sent the ordinary way.
         send(fd, &outgoing.unsent, script);
         if outgoing.fin == Fin::Queued {
@@ -239,20 +211,22 @@ impl Connection {
         };
         // RFC 7323 limits the scale to 14.
         let scale = self.negotiated.window_scales.map_or(0, |[peer, _]| peer.min(14));
+        // This is the window that the peer has last announced.
+        let [_, send_window, ..] = self.window;
         let fin = Segment {
             from: self.peer,
             to: local,
             sequence: self.incoming.end,
             acknowledged: self.outgoing.start,
             flags: FIN_AND_ACK,
-            // `self.window[1]` is `snd_wnd`, the window that the peer has last announced.
-            window: u16::try_from(self.window[1] >> scale).unwrap_or(u16::MAX),
+            window: u16::try_from(send_window >> scale).unwrap_or(u16::MAX),
         };
 
         set_route(VIA_RESERVED_ADDRESS, script);
         // The FIN is sent twice. The duplicate is acknowledged at once, which cancels the delayed
         // ACK that would otherwise leave after the route is back.
-        fin.send(2, spare_fd, script)?;
+        let copies = 2;
+        fin.send(copies, spare_fd, script)?;
         set_route(&[], script);
         Ok(())
     }
@@ -287,11 +261,30 @@ impl Negotiated {
         }
         if let Some(timestamp) = self.timestamp {
             options.extend([TIMESTAMPS, 0]);
-            set(fd, TCP_TIMESTAMP, [timestamp], script);
+            set_tcp_option(fd, TCP_TIMESTAMP, [timestamp], script);
         }
 
         let options: Vec<u8> = options.into_iter().flat_map(u32::to_ne_bytes).collect();
         call!(script, setsockopt(fd, IPPROTO_TCP, TCP_REPAIR_OPTIONS, &options[..], options.len()));
+    }
+}
+
+impl Incoming {
+    fn read(socket: &RawSocket, tcp: &KernelStruct, fd: &OwnedFd, has_fin: bool) -> Result<Self> {
+        const RCV_SHUTDOWN: u8 = 1;
+
+        let next_expected: u32 = tcp.get("rcv_nxt")?;
+        let next_to_read: u32 = tcp.get("copied_seq")?;
+        let unread =
+            if next_to_read == next_expected { ByteBuf::new() } else { unread_bytes(fd)?.into() };
+
+        Ok(Self {
+            // A FIN takes up one sequence number.
+            end: next_expected.wrapping_sub(has_fin.into()),
+            unread,
+            has_fin,
+            is_shut_down: socket.sock.get::<u8>("sk_shutdown")? & RCV_SHUTDOWN != 0,
+        })
     }
 }
 
@@ -302,7 +295,7 @@ impl Outgoing {
         let end = written.wrapping_sub(has_fin.into());
         let start = earlier(tcp.get("snd_una")?, end);
 
-        let mut unacknowledged = send_queue(fd, end.wrapping_sub(start) as usize)?;
+        let mut unacknowledged = read_send_queue(fd, end.wrapping_sub(start) as usize)?;
         let sent_bytes = earlier(next, end).wrapping_sub(start) as usize;
         let unsent = unacknowledged.split_off(sent_bytes.min(unacknowledged.len()));
 
@@ -317,6 +310,19 @@ impl Outgoing {
     fn is_empty(&self) -> bool {
         self.unacknowledged.is_empty() && self.unsent.is_empty()
     }
+}
+
+/// Reads the fields of `struct tcp_repair_window`. They are clamped, because the kernel checks them
+/// against each other and against the connection before its FIN.
+fn read_window(tcp: &KernelStruct, incoming: &Incoming) -> Result<[u32; 5]> {
+    Ok([
+        earlier(tcp.get("snd_wl1")?, incoming.end),
+        tcp.get("snd_wnd")?,
+        tcp.get::<u32>("max_window")?.max(tcp.get("snd_wnd")?),
+        // A closed window wouldn't take the FIN.
+        tcp.get::<u32>("rcv_wnd")? + u32::from(incoming.has_fin),
+        earlier(tcp.get("rcv_wup")?, incoming.end),
+    ])
 }
 
 /// Returns the sequence number of a SYN that has no answer yet, and no data (`TCP_FASTOPEN`).
@@ -338,10 +344,10 @@ pub(super) fn was_refused(socket: &RawSocket) -> Result<bool> {
 
 /// Sends a SYN that the peer takes for a repetition of the original's.
 pub(super) fn connect(fd: i32, peer: SocketAddr, sequence: u32, script: &mut Script) {
-    set(fd, TCP_REPAIR, [REPAIR_ON], script);
-    set(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
-    set(fd, TCP_QUEUE_SEQ, [sequence], script);
-    set(fd, TCP_REPAIR, [REPAIR_OFF], script);
+    set_tcp_option(fd, TCP_REPAIR, [REPAIR_ON], script);
+    set_tcp_option(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
+    set_tcp_option(fd, TCP_QUEUE_SEQ, [sequence], script);
+    set_tcp_option(fd, TCP_REPAIR, [REPAIR_OFF], script);
 
     let peer = encode(peer);
     call!(script, connect(fd, &peer[..], peer.len())).tolerating(libc::EINPROGRESS);
@@ -356,12 +362,12 @@ pub(super) fn reset(
 ) -> Result<()> {
     const TIMEOUT_MS: i32 = 1000;
 
-    set(fd, TCP_REPAIR, [REPAIR_ON], script);
+    set_tcp_option(fd, TCP_REPAIR, [REPAIR_ON], script);
     connect_in_repair(fd, [local, peer], script);
     Segment { from: peer, to: local, sequence: 0, acknowledged: 0, flags: RESET, window: 0 }
         .send(1, spare_fd, script)?;
     call!(script, poll([fd.unsigned_abs(), 0], 1, TIMEOUT_MS)).returning(1);
-    set(fd, TCP_REPAIR, [REPAIR_OFF], script);
+    set_tcp_option(fd, TCP_REPAIR, [REPAIR_OFF], script);
     // Another container may have a listener on this port.
     set_flag(fd, (libc::SOL_SOCKET, libc::SO_REUSEADDR), true, script);
     Ok(())
@@ -375,7 +381,7 @@ fn connect_in_repair(fd: i32, addresses: [SocketAddr; 2], script: &mut Script) {
 
 /// Reads the last `length` bytes that the task has written. This is the only step that puts the
 /// original socket into repair mode.
-fn send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
+fn read_send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
     /// The queue's first segment may be partly acknowledged, so peeking can return up to this much
     /// more than `length`.
     const SEGMENT_BYTES_MAX: usize = 64 << 10;
@@ -399,7 +405,7 @@ fn send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
     Ok(queue.split_off(acknowledged))
 }
 
-fn set<const N: usize>(fd: i32, option: i32, value: [u32; N], script: &mut Script) {
+fn set_tcp_option<const N: usize>(fd: i32, option: i32, value: [u32; N], script: &mut Script) {
     call!(script, setsockopt(fd, IPPROTO_TCP, option, value, size_of_val(&value)));
 }
 

@@ -86,7 +86,7 @@ struct End<'a> {
 /// Refuses datagram clients that have a name or no server, and relative paths.
 pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     let unix = socket.read_as("unix_sock")?;
-    if is_client(socket, &unix)? {
+    if is_datagram_client(socket, &unix)? {
         let has_server = unix.follow("peer", "sock")?.is_set("sk_socket")?;
         require(has_server && !unix.is_set("addr")?, Unsupported::UnixConnection)?;
     }
@@ -134,25 +134,16 @@ impl UnixSocket {
         let address = address(&unix)?;
         let queue = Queue::read(socket, &unix, &fd)?;
 
-        let role = if is_client(socket, &unix)? {
+        let role = if is_datagram_client(socket, &unix)? {
             Role::Client { server: peer(&unix, raw)?.ok_or(Unsupported::UnixConnection)? }
         } else if unix.is_set("peer")? {
             Role::Connected(Link { peer: peer(&unix, raw)?, maker: Actor::read(socket, &fd, raw)? })
         } else {
             // The copy refills the queue by sending to the socket's address.
             require(queue.is_empty() || address.is_some(), Unsupported::UnixMessage)?;
-            let file = address
-                .as_ref()
-                .and_then(|address| path_of(address))
-                .map(|path| bound_file(path, &fd, raw));
-
-            let listener = if socket.state == LISTENING {
-                Some((Actor::read(socket, &fd, raw)?, socket.backlog()?))
-            } else {
-                None
-            };
-            Role::Unconnected { file: file.transpose()?, listener }
+            Role::read_unconnected(socket, address.as_ref(), &fd, raw)?
         };
+
         Ok(Self {
             kind: socket.kind,
             address,
@@ -179,14 +170,14 @@ impl UnixSocket {
         match &self.role {
             Role::Connected(link) => End { id, socket: self, link }.create(files, tables),
             Role::Client { server } => {
-                let place = self.open_towards(server_address(*server, files)?, tables);
-                tables.deliver(id, place);
+                let place = self.open_connected_to(server_address(*server, files)?, tables);
+                tables.install_parked(id, place);
                 Ok(())
             }
             Role::Unconnected { file, listener } => {
                 // Clients see the process and the user that called listen(2) in `SO_PEERCRED`.
                 if let Some((creator, _)) = listener {
-                    creator.visit(tables.script);
+                    tables.script.switch_to(creator.process);
                 }
 
                 let place = self.open(tables);
@@ -201,12 +192,12 @@ impl UnixSocket {
                 if let Some(address) = &self.address
                     && !self.queue.is_empty()
                 {
-                    let sender = self.open_towards(address, tables);
+                    let sender = self.open_connected_to(address, tables);
                     self.queue.restore(sender, tables.script);
-                    tables.release(sender);
+                    tables.close_parked(sender);
                 }
 
-                tables.deliver(id, place);
+                tables.install_parked(id, place);
                 Ok(())
             }
         }
@@ -240,7 +231,7 @@ impl UnixSocket {
         tables.park(fd)
     }
 
-    fn open_towards(&self, address: &[u8], tables: &mut Tables<'_>) -> Place {
+    fn open_connected_to(&self, address: &[u8], tables: &mut Tables<'_>) -> Place {
         let place = self.open(tables);
         call!(tables.script, connect(place.fd, address, address.len()));
         place
@@ -263,6 +254,25 @@ impl UnixSocket {
     }
 }
 
+impl Role {
+    fn read_unconnected(
+        socket: &RawSocket,
+        address: Option<&ByteBuf>,
+        fd: &OwnedFd,
+        raw: &RawFile<'_>,
+    ) -> Result<Self> {
+        let path = address.and_then(|address| path_of(address));
+        let file = path.map(|path| bound_file_owner(path, fd, raw));
+        let listener = if socket.state == LISTENING {
+            Some((Actor::read(socket, fd, raw)?, socket.backlog()?))
+        } else {
+            None
+        };
+
+        Ok(Self::Unconnected { file: file.transpose()?, listener })
+    }
+}
+
 impl<'a> End<'a> {
     fn of(id: FileId, files: &'a [OpenFile]) -> Option<Self> {
         let Object::Unix(socket) = &files.get(id)?.object else { return None };
@@ -273,22 +283,23 @@ impl<'a> End<'a> {
     /// Infers from the addresses whether the connection came from socketpair(2), or from connect(2)
     /// and accept(2). Fails if neither can recreate it.
     fn origin(self, files: &'a [OpenFile]) -> Result<Origin<'a>> {
-        let Some(peer) = self.link.peer else {
+        let Some(peer_id) = self.link.peer else {
             // The other end is closed. A pair can stand in, but gives this end no address.
             require(self.socket.address.is_none(), Unsupported::UnixConnection)?;
             return Ok(Origin::Pair { peer: None });
         };
-        let peer = Self::of(peer, files).ok_or(Unsupported::UnixConnection)?;
-        require(
-            peer.link.peer == Some(self.id) && peer.id != self.id,
-            Unsupported::UnixConnection,
-        )?;
+        let peer = Self::of(peer_id, files).ok_or(Unsupported::UnixConnection)?;
+        let is_mutual = peer.link.peer == Some(self.id) && peer.id != self.id;
+        require(is_mutual, Unsupported::UnixConnection)?;
 
-        // An accepted socket has its listener's address. A pair has none, and one creator.
+        // A pair has no addresses, and one creator.
+        let has_address = self.socket.address.is_some() || peer.socket.address.is_some();
+        if !has_address && self.link.maker == peer.link.maker {
+            return Ok(Origin::Pair { peer: Some(peer) });
+        }
+
+        // An accepted socket has its listener's address, and its client must have none.
         let (address, server, client) = match (&self.socket.address, &peer.socket.address) {
-            (None, None) if self.link.maker == peer.link.maker => {
-                return Ok(Origin::Pair { peer: Some(peer) });
-            }
             (Some(address), None) => (address, self, peer),
             (None, Some(address)) => (address, peer, self),
             _ => return Err(Unsupported::UnixConnection.into()),
@@ -310,33 +321,45 @@ impl<'a> End<'a> {
     /// Creates both ends of the connection with their unread messages, and puts them at their
     /// descriptors. An end that the task has closed is closed again.
     fn create(self, files: &[OpenFile], tables: &mut Tables<'_>) -> Result<()> {
-        let (ends, places) = match self.origin(files)? {
-            Origin::Pair { peer } => ([Some(self), peer], self.create_pair(tables)),
+        match self.origin(files)? {
+            Origin::Pair { peer } => {
+                let [own_place, peer_place] = self.create_pair(tables);
+                self.fill_and_install(own_place, peer, peer_place, tables);
+            }
             Origin::Accepted { listener, address, server, client } => {
-                let connected = server.connect_client(address, tables);
-                ([Some(server), Some(client)], [accept(listener, tables), connected])
-            }
-        };
-
-        // What an end has yet to read is sent from the opposite one.
-        for (end, opposite_place) in ends.iter().zip(places.iter().rev()) {
-            if let Some(end) = end {
-                end.socket.queue.restore(*opposite_place, tables.script);
-            }
-        }
-
-        for (end, place) in ends.into_iter().zip(places) {
-            match end {
-                Some(end) => tables.deliver(end.id, place),
-                None => tables.release(place),
+                let client_place = server.connect_client(address, tables);
+                let server_place = accept(listener, tables);
+                server.fill_and_install(server_place, Some(client), client_place, tables);
             }
         }
 
         Ok(())
     }
 
+    /// Gives both ends of a new connection their unread messages and their descriptors. `peer` is
+    /// `None` if the task has closed it.
+    fn fill_and_install(
+        self,
+        own_place: Place,
+        peer: Option<Self>,
+        peer_place: Place,
+        tables: &mut Tables<'_>,
+    ) {
+        // What an end has yet to read is sent from the opposite one.
+        self.socket.queue.restore(peer_place, tables.script);
+        if let Some(peer) = peer {
+            peer.socket.queue.restore(own_place, tables.script);
+        }
+
+        tables.install_parked(self.id, own_place);
+        match peer {
+            Some(peer) => tables.install_parked(peer.id, peer_place),
+            None => tables.close_parked(peer_place),
+        }
+    }
+
     fn create_pair(self, tables: &mut Tables<'_>) -> [Place; 2] {
-        self.link.maker.visit(tables.script);
+        tables.script.switch_to(self.link.maker.process);
         let fds = [tables.next_fd(), tables.next_fd()];
 
         self.link.maker.identity.assume(tables.script);
@@ -346,7 +369,7 @@ impl<'a> End<'a> {
     }
 
     fn connect_client(self, address: &[u8], tables: &mut Tables<'_>) -> Place {
-        self.link.maker.visit(tables.script);
+        tables.script.switch_to(self.link.maker.process);
         let client = self.socket.open(tables);
 
         self.link.maker.identity.assume(tables.script);
@@ -368,7 +391,8 @@ impl Actor {
         // program may answer in its place. That rejects a short buffer, and returns the IDs as the
         // container sees them.
         let mut pid = [0; 4];
-        if sys::get(fd.as_fd(), PEER_CREDENTIALS, &mut pid).is_err() {
+        let is_answered_by_bpf = sys::get(fd.as_fd(), PEER_CREDENTIALS, &mut pid).is_err();
+        if is_answered_by_bpf {
             let mut stored = [[0; 4]; 3];
             sys::get(fd.as_fd(), PEER_CREDENTIALS, stored.as_flattened_mut())?;
             let [id, user, group] = stored.map(u32::from_ne_bytes);
@@ -376,27 +400,15 @@ impl Actor {
             return Ok(Self { process, identity: Identity::new(user, group) });
         }
 
-        Ok(Self {
-            process: raw
-                .survey
-                .container
-                .by_pid(i32::from_ne_bytes(pid))
-                .ok_or(Unsupported::UnixConnection)?
-                .id,
-            identity: Identity::read(
-                &socket.sock.follow("sk_peer_cred", "cred")?,
-                raw.survey.spec,
-            )?,
-        })
-    }
-
-    fn visit(&self, script: &mut Script) {
-        script.switch_to(self.process);
+        let host_pid = i32::from_ne_bytes(pid);
+        let process = raw.survey.container.by_pid(host_pid).ok_or(Unsupported::UnixConnection)?.id;
+        let cred = socket.sock.follow("sk_peer_cred", "cred")?;
+        Ok(Self { process, identity: Identity::read(&cred, raw.survey.spec)? })
     }
 }
 
 /// Only socketpair(2) gives a datagram socket its peer's credentials.
-fn is_client(socket: &RawSocket, unix: &KernelStruct) -> Result<bool> {
+fn is_datagram_client(socket: &RawSocket, unix: &KernelStruct) -> Result<bool> {
     Ok(socket.kind == libc::SOCK_DGRAM
         && unix.is_set("peer")?
         && !socket.sock.is_set("sk_peer_cred")?)
@@ -412,7 +424,7 @@ fn server_address(server: FileId, files: &[OpenFile]) -> Result<&[u8]> {
 }
 
 fn accept(listener: FileId, tables: &mut Tables<'_>) -> Place {
-    let listener = tables.visit(listener);
+    let listener = tables.switch_to_home(listener);
     let fd = tables.next_fd();
     call!(tables.script, accept4(listener, 0, 0, 0)).returning(fd);
     tables.park(fd)
@@ -442,11 +454,11 @@ fn peer(unix: &KernelStruct, raw: &RawFile<'_>) -> Result<Option<FileId>> {
     }
     require(peer.is_set("sk_socket")?, Unsupported::UnixConnection)?;
     let file = peer.follow("sk_socket", "socket")?.get("file")?;
-    Ok(Some(*raw.survey.ids.get(&file).ok_or(Unsupported::UnixConnection)?))
+    Ok(Some(*raw.survey.ids_by_address.get(&file).ok_or(Unsupported::UnixConnection)?))
 }
 
 /// Returns the owner of a socket's file, if binding to `path` again gives the file's only name.
-fn bound_file(path: &CStr, socket: &OwnedFd, raw: &RawFile<'_>) -> Result<Owner> {
+fn bound_file_owner(path: &CStr, socket: &OwnedFd, raw: &RawFile<'_>) -> Result<Owner> {
     let name = Path::new(OsStr::from_bytes(path.to_bytes()));
     let bound = File::from(sys::file(socket.as_fd())?).metadata()?;
     let view = MountView::of(raw.process.pid)?;

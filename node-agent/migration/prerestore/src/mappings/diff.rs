@@ -55,7 +55,8 @@ impl AddressSpace {
 
         // Each new mapping keeps its overlap with one old mapping, and is extended from there.
         for (index, new) in mappings.iter().enumerate() {
-            let Some(old) = self.origin_of(new, mappings[..index].last()) else {
+            let below = mappings[..index].last();
+            let Some(old) = self.best_old_mapping(new, below) else {
                 additions.push(Change::Map(new.clone()));
                 continue;
             };
@@ -66,19 +67,7 @@ impl AddressSpace {
                 inherited.insert(new.span);
             }
 
-            if old.flags != new.flags {
-                additions.push(Change::Protect(overlap, new.flags & PROTECTION));
-            }
-            if overlap.end < new.span.end {
-                additions.push(Change::Grow(overlap, new.span.end));
-            }
-            // mremap(2) can't grow downward, but the kernel joins this new part to the old one.
-            if new.span.start < overlap.start {
-                additions.push(Change::Map(Mapping {
-                    span: Span { end: overlap.start, ..new.span },
-                    ..new.clone()
-                }));
-            }
+            plan_extension(old, new, &mut additions);
         }
 
         // Unmapping comes first, to free the addresses for the rest.
@@ -99,7 +88,7 @@ impl AddressSpace {
     }
 
     /// Finds the old mapping of which `new` can keep the most.
-    fn origin_of(&self, new: &Mapping, below: Option<&Mapping>) -> Option<&Mapping> {
+    fn best_old_mapping(&self, new: &Mapping, below: Option<&Mapping>) -> Option<&Mapping> {
         let first = self.mappings.partition_point(|old| old.span.end <= new.span.start);
         self.mappings[first..]
             .iter()
@@ -126,6 +115,23 @@ impl AddressSpace {
 
     fn spans(&self) -> Ranges {
         self.mappings.iter().map(|mapping| mapping.span).collect()
+    }
+}
+
+/// Adds the changes that turn the overlap of `old` and `new` into all of `new`.
+fn plan_extension(old: &Mapping, new: &Mapping, changes: &mut Vec<Change>) {
+    let overlap = old.span.intersect(new.span);
+    if old.flags != new.flags {
+        changes.push(Change::Protect(overlap, new.flags & PROTECTION));
+    }
+    if overlap.end < new.span.end {
+        changes.push(Change::Grow(overlap, new.span.end));
+    }
+
+    // mremap(2) can't grow downward, but the kernel joins this new part to the old one.
+    if new.span.start < overlap.start {
+        let lower_part = Span { end: overlap.start, ..new.span };
+        changes.push(Change::Map(Mapping { span: lower_part, ..new.clone() }));
     }
 }
 

@@ -21,7 +21,7 @@ const ADMIN_CAPABILITIES: u64 = 1 << 12 | 1 << 21;
 
 /// Fails if a running container has something that pre-restore doesn't support. This runs the
 /// readers that the container can't notice, and discards what they read.
-pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()> {
+pub(super) fn check_supported(container: &Container, spec: &Arc<SourceSpec>) -> Result<()> {
     let sandbox = &spec.sandbox;
     // The copy needs a seccomp filter that denies rseq(2), whose registrations aren't restored.
     let is_confined = !sandbox.filters.is_empty()
@@ -34,7 +34,8 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
         // Besides init, only an `exec` command has its parent outside the container. It ends before
         // the freeze, so the error is one that doesn't rule out pre-restore.
         require(process.parent != 0 || process.id == INIT, Unsupported::Unsettled)?;
-        for ring in Listing::read(process.pid, &resolver)?.complete()?.aio_rings {
+        let mappings = Listing::read(process.pid, &resolver)?.complete()?;
+        for ring in mappings.aio_rings {
             AioContext::read(process, ring)?;
         }
         Filters::read(process, &resolver)?;
@@ -43,7 +44,7 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
     }
     // Zombies are checked only in the freeze. They are short-lived, and in a running container each
     // child that is newer than the list of processes would look like one.
-    groups(container, &[])?;
+    process_groups(container, &[])?;
     system_v::Unclaimed::read(container.init()?)?;
     Namespaces::read(container.init()?, &spec.container.mounts)?;
 
@@ -52,7 +53,8 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
     let mapped_files = resolver.unnamed_files();
     files::check(container, &resolver)?;
     for (inode, file) in resolver.unnamed_files() {
-        if file.directory.is_some() || !mapped_files.contains_key(&inode) {
+        let is_mapped_memfd = file.directory.is_none() && mapped_files.contains_key(&inode);
+        if !is_mapped_memfd {
             unnamed::check(&file, spec)?;
         }
     }
@@ -60,7 +62,10 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
 }
 
 /// Returns [`crate::state::State::groups`], if forks can recreate the sessions and the groups.
-pub(super) fn groups(container: &Container, zombies: &[Process]) -> Result<BTreeMap<Id, Id>> {
+pub(super) fn process_groups(
+    container: &Container,
+    zombies: &[Process],
+) -> Result<BTreeMap<Id, Id>> {
     let all = || container.0.values().chain(zombies);
     let nodes: BTreeMap<_, _> = all().map(|process| (process.id, Node::of(process))).collect();
     let order = tree::creation_order(&nodes.iter().map(|(id, node)| (*id, node)).collect());

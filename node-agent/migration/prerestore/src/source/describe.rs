@@ -6,11 +6,11 @@ use dray_inspect::preflight::anonymous_bytes;
 use dray_process::threads::map_in_parallel;
 
 use super::StoppedThreads;
-use super::check::groups;
+use super::check::process_groups;
 use super::follower::{ContainerScan, Follower};
 use crate::aio::AioContext;
 use crate::budget::ZOMBIES_MAX;
-use crate::container::{Container, PidNamespace, Process};
+use crate::container::{Container, PidNamespace, Process, SourceSpec};
 use crate::error::{Result, Unsupported, require};
 use crate::mappings::LateMemory;
 use crate::namespaces::Namespaces;
@@ -54,7 +54,7 @@ impl Describer {
         let spec = &follower.spec;
         let init = container.init()?;
         threads.ensure_count(container.0.values().map(|process| process.threads.len()).sum())?;
-        ensure_separate(container)?;
+        ensure_nothing_shared(container)?;
 
         let processes = self.read_processes(follower, scan, threads)?;
         let zombies = zombies(container, follower.namespace)?;
@@ -66,14 +66,10 @@ impl Describer {
         let mut state = State {
             processes,
             clocks: Clocks::of(init.pid)?,
-            // Only several processes can share pages that their copies don't.
-            anonymous_bytes: match container.0.len() {
-                1 => None,
-                _ => Some(anonymous_bytes(init.pid, &spec.container.freezer)?),
-            },
+            anonymous_bytes: shareable_bytes(container, spec)?,
             namespaces: Namespaces::read(init, &spec.container.mounts)?,
             segments: self.segments.claim(&late_mappings, spec)?,
-            groups: groups(container, &zombies)?,
+            groups: process_groups(container, &zombies)?,
             zombies: zombies
                 .iter()
                 .map(|zombie| resolver.budget.charge(Zombie::read(zombie, spec)?))
@@ -86,12 +82,7 @@ impl Describer {
         };
         state.complete_connects();
 
-        // Even a frozen process can be killed, and then its structs may have been freed while they
-        // were read. A process that still has its address space hasn't exited.
-        for process in container.0.values() {
-            let mm = process.threads[0].handle.read()?.get::<u64>("mm")?;
-            require(mm == process.task().get::<u64>("mm")?, Unsupported::Unsettled)?;
-        }
+        ensure_still_alive(container)?;
         Ok(state)
     }
 
@@ -115,16 +106,17 @@ impl Describer {
             vdso::ensure_unmodified(process, &kernel_vdso)?;
 
             let listing = &listings[&process.id];
-            let memory =
-                LateMemory::read(process.pid, listing, &follower.originals[&process.id].present)?;
+            let present_pages = &follower.originals[&process.id].present;
+            let memory = LateMemory::read(process.pid, listing, present_pages)?;
             let aio = listing
                 .aio_rings
                 .iter()
                 .map(|ring| resolver.budget.charge(AioContext::read(process, *ring)?));
             let threads = read_threads(process, stopped, resolver, host_clocks)?;
-            let positions = threads.iter().map(|(_, registers)| registers.instruction_pointer());
+            let instruction_pointers =
+                threads.iter().map(|(_, registers)| registers.instruction_pointer());
             let vdso = if self.replaces_vdso {
-                Some(Proxy::read(process.pid, listing, positions)?)
+                Some(Proxy::read(process.pid, listing, instruction_pointers)?)
             } else {
                 None
             };
@@ -142,6 +134,25 @@ impl Describer {
 
         states.into_iter().collect()
     }
+}
+
+/// Returns the size of the container's anonymous memory, if it has several processes. Only those
+/// can share pages that their copies don't.
+fn shareable_bytes(container: &Container, spec: &SourceSpec) -> Result<Option<u64>> {
+    if container.0.len() == 1 {
+        return Ok(None);
+    }
+    Ok(Some(anonymous_bytes(container.init()?.pid, &spec.container.freezer)?))
+}
+
+/// Even a frozen process can be killed, and then its structs may have been freed while they were
+/// read. A process that still has its address space hasn't exited.
+fn ensure_still_alive(container: &Container) -> Result<()> {
+    for process in container.0.values() {
+        let current_mm = process.threads[0].handle.read()?.get::<u64>("mm")?;
+        require(current_mm == process.task().get::<u64>("mm")?, Unsupported::Unsettled)?;
+    }
+    Ok(())
 }
 
 fn read_threads(
@@ -176,7 +187,7 @@ fn small_files(follower: &Follower, resolver: &Resolver) -> Result<Vec<SmallFile
 }
 
 /// Checks that processes share nothing that a fork copies.
-fn ensure_separate(container: &Container) -> Result<()> {
+fn ensure_nothing_shared(container: &Container) -> Result<()> {
     let mut seen = BTreeSet::<u64>::new();
     for process in container.0.values() {
         for member in ["mm", "files", "fs"] {

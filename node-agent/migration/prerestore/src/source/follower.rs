@@ -9,7 +9,7 @@ use dray_process::threads::map_in_parallel;
 use tracing::instrument;
 
 use super::Sink;
-use super::check::check;
+use super::check::check_supported;
 use super::private::{Mirror, Original};
 use super::shared::SharedFiles;
 use crate::container::{Container, PidNamespace, Process, SourceSpec};
@@ -42,8 +42,6 @@ impl Follower {
     /// Prepares to follow a running container. Fails for most containers that the freeze would find
     /// [`Unsupported`]. The check has no effect on the container.
     pub(super) fn new(spec: SourceSpec) -> Result<Self> {
-        const ATTEMPTS: usize = 3;
-
         let follower = Self {
             namespace: PidNamespace::of(spec.container.init)?,
             spec: Arc::new(spec),
@@ -52,31 +50,41 @@ impl Follower {
             shared: SharedFiles::default(),
         };
 
-        // A container that changes while it is read can fail the check for any reason, but hardly
-        // for the same one each time. So only a reason that every attempt gives counts.
+        follower.refuse_if_clearly_unsupported()?;
+        Ok(follower)
+    }
+
+    /// A container that changes while it is read can fail the check for any reason, but hardly for
+    /// the same one each time. So only a reason that every attempt gives counts.
+    fn refuse_if_clearly_unsupported(&self) -> Result<()> {
+        const ATTEMPTS: usize = 3;
+
         let mut reasons = Vec::new();
-        while reasons.len() < ATTEMPTS {
-            match check(&follower.running_container()?, &follower.spec) {
+        for _ in 0..ATTEMPTS {
+            match check_supported(&self.running_container()?, &self.spec) {
+                Ok(()) => return Ok(()),
                 Err(Error::Unsupported(reason)) if reason != Unsupported::Unsettled => {
-                    reasons.push(reason)
+                    reasons.push(reason);
                 }
                 // This node's kernel lacks a feature, which another attempt wouldn't change.
                 Err(Error::Os(cause)) if cause.kind() == ErrorKind::Unsupported => {
                     return Err(cause.into());
                 }
-                // The check has passed, or was inconclusive and leaves the decision to the freeze.
-                _ => return Ok(follower),
+                // The check was inconclusive, which leaves the decision to the freeze.
+                Err(_) => return Ok(()),
             }
         }
+
         reasons.dedup();
         match &reasons[..] {
-            [reason] => Err(reason.clone().into()),
-            _ => Ok(follower),
+            [only_reason] => Err(only_reason.clone().into()),
+            _ => Ok(()),
         }
     }
 
     /// Scans the running container. Returns an upper bound for the bytes of memory that the next
-    /// round sends.
+    /// round sends. `originals` are the container's processes, and `mirrors` what their copies on
+    /// the target have so far.
     pub(super) fn scan(&mut self) -> Result<u64> {
         let is_first_scan = self.originals.is_empty();
         let container = self.running_container()?;
@@ -96,7 +104,7 @@ impl Follower {
         }
 
         self.add_zombie_leaders(&container);
-        self.shared.find(&resolver);
+        self.shared.update_files(&resolver);
         self.shared.compare_running(&self.originals);
 
         let private_bytes =
@@ -124,7 +132,7 @@ impl Follower {
             listings.push(listing.map(|listing| (id, listing)));
         }
         self.add_zombie_leaders(&container);
-        self.shared.find(&resolver);
+        self.shared.update_files(&resolver);
 
         Ok(ContainerScan {
             container,
@@ -165,35 +173,37 @@ impl Follower {
     /// Brings the copy's processes and their private memory up to the last scan, as far as the sink
     /// allows. Also creates and removes shared memory, but doesn't send its pages.
     fn send_processes(&mut self, sink: &mut dyn Sink) -> Result<()> {
-        let order = self.send_exits(sink)?;
+        let parents_first = self.send_exits(sink)?;
         self.shared.send_layouts(sink)?;
 
         // A parent gets its pages first, so that a new child shares those that they have in common.
-        for id in order {
+        for id in parents_first {
             let Some(original) = self.originals.get_mut(&id) else { continue };
+            // A mirror records what the copy of a process has. A new process has none yet.
             let mut mirror = match self.mirrors.remove(&id) {
                 Some(mirror) => mirror,
                 // The round is over, so new processes wait for the next one.
                 None if sink.allowance() == 0 => break,
                 None => {
-                    // The target will fork the new process, which starts with its template's
-                    // memory.
+                    // The target will fork the new process from a template, which is its parent or
+                    // a sibling. It starts with that one's memory.
                     let node = &original.layout.node;
                     let template = Origin::of(id, node, &tree_of(&self.mirrors)).template(node);
                     self.mirrors[&template].fork(original)
                 }
             };
+
+            // The mirror is put back even if sending fails.
             let sent = original.send(id, &mut mirror, sink);
             self.mirrors.insert(id, mirror);
-
             sent?;
         }
 
-        let mappings = || self.mirrors.values().flat_map(|mirror| &mirror.layout.mappings);
-        self.shared.send_removals(
-            |inode| mappings().any(|mapping| mapping.backing == Backing::SharedMemory { inode }),
-            sink,
-        )
+        let is_mapped_by_copy = |inode| {
+            let mut mappings = self.mirrors.values().flat_map(|mirror| &mirror.layout.mappings);
+            mappings.any(|mapping| mapping.backing == Backing::SharedMemory { inode })
+        };
+        self.shared.send_removals(is_mapped_by_copy, sink)
     }
 
     /// Ends the processes and threads of the copy that the original no longer has in the same place

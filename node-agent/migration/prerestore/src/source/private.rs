@@ -59,7 +59,7 @@ impl Original {
         let pages = self.tracker.scan(&spans(&Listing::read(process.pid, resolver)?.private()))?;
         // The kernel may have joined new mappings to their neighbors, now that they are tracked
         // too.
-        self.record(process, &Listing::read(process.pid, resolver)?, pages)
+        self.record_scan(process, &Listing::read(process.pid, resolver)?, pages)
     }
 
     /// Scans the frozen process's mappings and pages, and returns the mappings. Fails if one of
@@ -72,7 +72,8 @@ impl Original {
         let mut listing = Listing::read(process.pid, resolver)?.complete()?;
         // AIO requests write to memory even while the process is frozen, so they must end first.
         if !listing.aio_rings.is_empty() {
-            require(wait_for_aio(&resolver.spec.container.freezer)?.is_none(), Unsupported::Aio)?;
+            let blocker = wait_for_aio(&resolver.spec.container.freezer)?;
+            require(blocker.is_none(), Unsupported::Aio)?;
         }
 
         let private = listing.private();
@@ -84,7 +85,7 @@ impl Original {
 
         let pages = self.tracker.scan_frozen(&spans(&private), &file_backed)?;
         listing.guards = pages.guards.iter().collect();
-        self.record(process, &listing, pages)?;
+        self.record_scan(process, &listing, pages)?;
         Ok(listing)
     }
 
@@ -140,10 +141,13 @@ impl Original {
 
         let mut read = Ranges::new();
         while let Some(part) = pages.split_off_first(sink.allowance()) {
-            let outcome = read_pages(self.pid(), &part, &part, &mut |batch| {
+            // Zero pages are wanted too, because the copy may have something else there.
+            let keep_zeros_in = &part;
+            let outcome = read_pages(self.pid(), &part, keep_zeros_in, &mut |batch| {
                 for (address, bytes) in batch.pages() {
                     read.insert(Span::page(address));
-                    if mirror.replace(address, bytes, &anonymous) {
+                    let differs_from_copy = mirror.record_page(address, bytes, &anonymous);
+                    if differs_from_copy {
                         sink.pages(id, PageBatch { address, bytes })?;
                     }
                 }
@@ -166,7 +170,12 @@ impl Original {
         self.present.intersect(&private.map(|mapping| mapping.span).collect())
     }
 
-    fn record(&mut self, process: &Process, listing: &Listing, pages: ScannedPages) -> Result<()> {
+    fn record_scan(
+        &mut self,
+        process: &Process,
+        listing: &Listing,
+        pages: ScannedPages,
+    ) -> Result<()> {
         self.clean = self.clean.intersect(&pages.present).subtract(&pages.written);
         self.present = pages.present;
         self.layout = ProcessLayout::read(process, listing)?;
@@ -206,7 +215,7 @@ impl Mirror {
     }
 
     /// Records a page, and returns whether the copy has something else there.
-    fn replace(&mut self, address: u64, page: &[u8], anonymous: &Ranges) -> bool {
+    fn record_page(&mut self, address: u64, page: &[u8], anonymous: &Ranges) -> bool {
         let checksum = page_checksum(page);
         match self.checksums.insert(address, checksum) {
             Some(old) => old != checksum,

@@ -55,7 +55,7 @@ struct SharedFile {
 }
 
 impl SharedFiles {
-    pub(super) fn find(&mut self, resolver: &Resolver) {
+    pub(super) fn update_files(&mut self, resolver: &Resolver) {
         let mut found = resolver.unnamed_files();
         found.retain(|_, file| file.directory.is_none());
 
@@ -247,7 +247,7 @@ impl SharedFile {
     fn send_pages(&mut self, sink: &mut dyn Sink) -> Result<()> {
         // The task may have dropped the file since the scan.
         let Some(Ok(file)) = self.original.as_deref().map(UnnamedFile::open) else { return Ok(()) };
-        self.discard(sink)?;
+        self.send_discards(sink)?;
 
         while let Some(part) = self.unsent.split_off_first(sink.allowance()) {
             let outcome = read_file_pages(&file, &part, &mut |batch| {
@@ -268,13 +268,13 @@ impl SharedFile {
             for offset in self.stale.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
                 self.checksums.record(offset, zero_page_checksum());
             }
-            self.discard(sink)?;
+            self.send_discards(sink)?;
         }
 
         Ok(())
     }
 
-    fn discard(&mut self, sink: &mut dyn Sink) -> Result<()> {
+    fn send_discards(&mut self, sink: &mut dyn Sink) -> Result<()> {
         for update in Update::discards(self.number, &take(&mut self.stale)) {
             sink.update(&update)?;
         }

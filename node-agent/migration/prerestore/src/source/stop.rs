@@ -94,7 +94,7 @@ impl Stopper {
                 since = Instant::now();
             }
 
-            self.poll()?;
+            self.handle_next_event()?;
         }
 
         Err(io::Error::new(ErrorKind::TimedOut, "a thread didn't stop in time").into())
@@ -136,9 +136,10 @@ impl Stopper {
         Ok(has_found)
     }
 
-    /// A thread that a signal has stopped must not run. If any stays inside, the description
+    /// Returns whether a thread is inside a vDSO that will be replaced, and may still run to get
+    /// out. A thread that a signal has stopped must not run. If any stays inside, the description
     /// refuses it.
-    fn must_run_on(&self, tid: i32, registers: &Registers) -> bool {
+    fn must_leave_vdso(&self, tid: i32, registers: &Registers) -> bool {
         let is_running_vdso = |thread: KernelThread| {
             Ok(VdsoCode::of(tid)?.contains(registers.instruction_pointer())
                 && !thread.is_stopped()?)
@@ -150,7 +151,7 @@ impl Stopper {
     /// Handles the next ptrace event of any thread, or sleeps briefly if there is none. Failed
     /// ptrace requests are ignored: their thread has just been killed, which its next event
     /// reports.
-    fn poll(&mut self) -> io::Result<()> {
+    fn handle_next_event(&mut self) -> io::Result<()> {
         match ptrace::next_event(ptrace::ANY_TRACEE, libc::WNOHANG)? {
             None => thread::sleep(POLL_INTERVAL),
             Some((tid, TraceEvent::Exited)) => {
@@ -162,19 +163,29 @@ impl Stopper {
                 let _killed = ptrace::interrupt(tid)
                     .and_then(|()| ptrace::resume(tid, ResumeMode::Continue, signal));
             }
-            Some((tid, TraceEvent::Stopped(_))) => match Registers::read(tid) {
-                Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
-                // The thread is inside a vDSO that will be replaced. Let it run on for a moment.
-                Ok(registers) if self.must_run_on(tid, &registers) => {
-                    let _killed = ptrace::resume(tid, ResumeMode::Continue, 0);
-                    thread::sleep(POLL_INTERVAL);
-                    let _killed = ptrace::interrupt(tid);
-                }
-                registers => {
-                    self.stopped.insert(tid, registers?);
-                    self.interrupted.remove(&tid);
-                }
-            },
+            Some((tid, TraceEvent::Stopped(_))) => self.handle_stop(tid)?,
+        }
+
+        Ok(())
+    }
+
+    /// Saves the registers of a thread that the interrupt has stopped, unless it must run on.
+    fn handle_stop(&mut self, tid: i32) -> io::Result<()> {
+        let registers = match Registers::read(tid) {
+            Ok(registers) => registers,
+            // The thread has just been killed.
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+
+        if self.must_leave_vdso(tid, &registers) {
+            // Let the thread run on for a moment.
+            let _killed = ptrace::resume(tid, ResumeMode::Continue, 0);
+            thread::sleep(POLL_INTERVAL);
+            let _killed = ptrace::interrupt(tid);
+        } else {
+            self.stopped.insert(tid, registers);
+            self.interrupted.remove(&tid);
         }
 
         Ok(())

@@ -26,21 +26,22 @@ pub fn dry_run(updates: &[Update]) -> Result<()> {
     let mut model = Model::new(baseline, AddressSpace::blank(vec![Span::page(1 << 46)]));
 
     for update in updates {
-        let Update::Frozen(TaskState(states)) = update else {
-            lay_out(&model.plan(update)?);
-            continue;
-        };
-
-        for state in states.values() {
-            for script in model.plan_completion(state, Clocks { monotonic_ns: 1, boot_ns: 1 })? {
-                lay_out(&script);
+        if let Update::Frozen(TaskState(states)) = update {
+            let now = Clocks { monotonic_ns: 1, boot_ns: 1 };
+            for state in states.values() {
+                for script in model.plan_completion(state, now)? {
+                    encode_calls(&script);
+                }
             }
+        } else {
+            encode_calls(&model.plan(update)?);
         }
     }
     Ok(())
 }
 
-fn lay_out(script: &Script) {
+/// Encodes each call as the tracer would, and discards the result.
+fn encode_calls(script: &Script) {
     for (_, step) in &script.steps {
         if let Step::Call(call) = step {
             Batch::default().push(call);

@@ -116,8 +116,10 @@ impl Model {
         }
 
         // If the target's vDSO differs from the source's, it goes to an address of its own.
-        let vdso =
-            self.baseline.vdso.as_ref().map_or(&layout.vdso, |replacement| &replacement.spans);
+        let vdso = match &self.baseline.vdso {
+            Some(replacement) => &replacement.spans,
+            None => &layout.vdso,
+        };
         let diff = process.space.diff(vdso, &layout.mappings);
         for change in &diff.changes {
             change.apply(&self.shared.fds, script)?;
@@ -125,7 +127,8 @@ impl Model {
         process.space = diff.result;
 
         for &thread in &layout.node.threads {
-            if process.node.threads.insert(thread) {
+            let is_new = process.node.threads.insert(thread);
+            if is_new {
                 tree::spawn_thread(thread, script);
             }
         }

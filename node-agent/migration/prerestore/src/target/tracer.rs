@@ -60,8 +60,10 @@ impl Tracer {
 
         // The batches that have been started, and that the next barrier waits for.
         let mut background = Vec::new();
-        for steps in script.steps.chunk_by(|previous, next| previous.0 == next.0) {
-            let thread = steps[0].0;
+        for steps in
+            script.steps.chunk_by(|(one_thread, _), (next_thread, _)| one_thread == next_thread)
+        {
+            let (thread, _) = steps[0];
             let mut batch = Batch::default();
             for (_, step) in steps {
                 match step {
@@ -71,25 +73,26 @@ impl Tracer {
                         }
                         batch.push(call);
                     }
-                    Step::Exited => self.run_last_batch(thread, &take(&mut batch))?,
+                    Step::Exited => self.run_batch_until_exit(thread, &take(&mut batch))?,
                     Step::InBackground => {
-                        start(self.tid(thread)?, &batch)?;
+                        start_batch(self.tid(thread)?, &batch)?;
                         background.push((thread, take(&mut batch)));
                     }
                     Step::Barrier => {
-                        for (thread, batch) in background.drain(..) {
-                            self.finish_batch(thread, &batch)?;
+                        for (its_thread, started_batch) in background.drain(..) {
+                            self.finish_batch(its_thread, &started_batch)?;
                         }
                         self.run_batch(thread, &take(&mut batch))?;
                     }
                     Step::IfZero(call) => {
-                        if self.run_batch(thread, &take(&mut batch))? == 0 {
+                        let last_result = self.run_batch(thread, &take(&mut batch))?;
+                        if last_result == 0 {
                             batch.push(call);
                         }
                     }
-                    other => {
+                    tracer_step => {
                         self.run_batch(thread, &take(&mut batch))?;
-                        self.perform(thread, other)?;
+                        self.perform_from_outside(thread, tracer_step)?;
                     }
                 }
             }
@@ -125,7 +128,7 @@ impl Tracer {
     }
 
     /// Performs a step that the tracer does itself, from outside the copy.
-    fn perform(&mut self, thread: Id, step: &Step) -> Result<()> {
+    fn perform_from_outside(&mut self, thread: Id, step: &Step) -> Result<()> {
         let tid = self.tid(thread)?;
         match step {
             // `run` handles these.
@@ -134,9 +137,9 @@ impl Tracer {
             Step::MoveToScratch { bytes } => self.move_to_scratch(thread, *bytes)?,
             Step::Spawned(id) => {
                 // A new thread starts in a ptrace stop, which may have been collected already.
-                let child = match self.stopped.pop_first() {
-                    Some((child, _)) => child,
-                    None => next_stop()?.0,
+                let (child, _) = match self.stopped.pop_first() {
+                    Some(stop) => stop,
+                    None => next_stop()?,
                 };
                 self.tids.insert(*id, child);
             }
@@ -178,7 +181,7 @@ impl Tracer {
         if batch.calls.is_empty() {
             return Ok(0);
         }
-        start(self.tid(thread)?, batch)?;
+        start_batch(self.tid(thread)?, batch)?;
         self.finish_batch(thread, batch)
     }
 
@@ -188,16 +191,7 @@ impl Tracer {
         let Some(last) = batch.calls.last() else { return Ok(0) };
         let tid = self.tid(thread)?;
 
-        let reason = loop {
-            match self.stopped.remove(&tid) {
-                // The next stop may be another thread's, and is then kept for later.
-                None => self.stopped.extend([next_stop()?]),
-                // A ptrace event, such as that of a fork, doesn't end the batch.
-                Some(StopReason::Trap) => ptrace::resume(tid, ResumeMode::Continue, 0)?,
-                Some(reason) => break reason,
-            }
-        };
-
+        let reason = self.wait_for_end_of_batch(tid)?;
         match (reason, stub_progress(tid)?) {
             (StopReason::Signal(libc::SIGTRAP), StubProgress { calls_left: 0, result }) => {
                 Ok(result)
@@ -212,9 +206,24 @@ impl Tracer {
         }
     }
 
-    fn run_last_batch(&mut self, thread: Id, batch: &Batch<'_>) -> Result<()> {
+    fn wait_for_end_of_batch(&mut self, tid: i32) -> io::Result<StopReason> {
+        loop {
+            match self.stopped.remove(&tid) {
+                // A ptrace event, such as that of a fork, doesn't end the batch.
+                Some(StopReason::Trap) => ptrace::resume(tid, ResumeMode::Continue, 0)?,
+                Some(reason) => return Ok(reason),
+                None => {
+                    // The next stop may be another thread's, and is then kept for later.
+                    let (stopped_tid, reason) = next_stop()?;
+                    self.stopped.insert(stopped_tid, reason);
+                }
+            }
+        }
+    }
+
+    fn run_batch_until_exit(&mut self, thread: Id, batch: &Batch<'_>) -> Result<()> {
         let tid = self.tid(thread)?;
-        start(tid, batch)?;
+        start_batch(tid, batch)?;
 
         while let Some((_, TraceEvent::Stopped(reason))) = ptrace::next_event(tid, 0)? {
             match reason {
@@ -230,7 +239,7 @@ impl Tracer {
     }
 }
 
-fn start(tid: i32, batch: &Batch<'_>) -> Result<()> {
+fn start_batch(tid: i32, batch: &Batch<'_>) -> Result<()> {
     if batch.calls.is_empty() {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use crate::Id;
 use crate::container::{Process, words};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};
-use crate::signals::can_wait;
+use crate::signals::can_stay_pending;
 
 /// The kernel numbers timers in order, so each lower ID takes two calls.
 const ID_MAX: u32 = 4096;
@@ -45,7 +45,7 @@ enum Expiry {
 impl PosixTimers {
     pub(crate) fn read(process: &Process) -> Result<Self> {
         let mut timers = BTreeMap::new();
-        for timer in process.shared.list("posix_timers", "k_itimer", "list")? {
+        for timer in process.signal_struct.list("posix_timers", "k_itimer", "list")? {
             let id = timer.get("it_id")?;
             require(id <= ID_MAX, Unsupported::Timer)?;
             timers.insert(id, Timer::read(&timer, process)?);
@@ -79,12 +79,13 @@ impl Timer {
         let queued = signal_of(timer)?;
         let signal = queued.get("info.si_signo")?;
         require(
-            CLOCKS.contains(&clock) && notification != libc::SIGEV_NONE && can_wait(signal),
+            CLOCKS.contains(&clock) && notification != libc::SIGEV_NONE && can_stay_pending(signal),
             Unsupported::Timer,
         )?;
 
         let mut thread = None;
         if notification & libc::SIGEV_THREAD_ID != 0 {
+            // The timer and its thread point to the same `struct pid`.
             let recipient = timer.bytes("it_pid")?;
             let found = process.threads.iter().find(|candidate| {
                 candidate.task.bytes("thread_pid").is_ok_and(|pid| pid == recipient)
@@ -106,17 +107,17 @@ impl Timer {
     /// Creates and arms the timer. The caller ensures that `id` is the next one that the kernel
     /// assigns.
     fn create(&self, id: u32, script: &mut Script) -> Result<()> {
-        require(CLOCKS.contains(&self.clock) && can_wait(self.signal), Error::Invalid("timer"))?;
+        require(
+            CLOCKS.contains(&self.clock) && can_stay_pending(self.signal),
+            Error::Invalid("timer"),
+        )?;
 
         let notification =
             if self.thread.is_some() { libc::SIGEV_THREAD_ID } else { libc::SIGEV_SIGNAL };
         // A `struct sigevent` starts with the value, the signal, the notification and the thread.
         let mut sigevent = self.value.to_ne_bytes().to_vec();
-        sigevent.extend(
-            [self.signal, notification, self.thread.unwrap_or(0).cast_signed()]
-                .map(i32::to_ne_bytes)
-                .concat(),
-        );
+        let thread = self.thread.unwrap_or(0).cast_signed();
+        sigevent.extend([self.signal, notification, thread].map(i32::to_ne_bytes).concat());
         sigevent.resize(size_of::<libc::sigevent>(), 0);
         call!(script, timer_create(self.clock, &sigevent[..], [0_u32]));
 
@@ -148,18 +149,8 @@ impl Expiry {
         };
         let deadline_ns = timer.get::<u64>("it.real.timer._softexpires")?.cast_signed();
 
-        // An expiring timer is first armed, then runs its callback, and then has its signal queued.
-        // The last two are read in that order, so that one of them shows the expiry.
-        let is_running = base.get::<u64>("running")? == timer.address_of("it.real.timer")?;
-        let signal = signal_of(timer)?;
-        // Since Linux 6.13, setting a timer only marks its queued signal as stale.
-        let is_stale = timer.has("it_signal_seq")
-            && timer.bytes("it_signal_seq")? != timer.bytes("it_sigqueue_seq")?;
-        // A list entry that points to itself isn't in any queue.
-        let is_queued =
-            !is_stale && signal.get::<u64>("list.next")? != signal.address_of("list")?;
-        let is_due =
-            deadline_ns <= now_ns && (is_running || is_queued || timer.is_set("it_interval")?);
+        let is_expiring = has_undelivered_expiry(timer, &base)?;
+        let is_due = deadline_ns <= now_ns && (is_expiring || timer.is_set("it_interval")?);
         if !is_due && !is_armed(timer, "it.real.timer")? {
             return Ok(None);
         }
@@ -174,6 +165,22 @@ impl Expiry {
             Self::After(duration(deadline_ns.saturating_sub(now_ns)))
         }))
     }
+}
+
+/// Returns whether a timer's callback is running on its clock `base`, or its signal is queued.
+fn has_undelivered_expiry(timer: &KernelStruct, base: &KernelStruct) -> Result<bool> {
+    // An expiring timer is first armed, then runs its callback, and then has its signal queued. The
+    // last two are read in that order, so that one of them shows the expiry.
+    let is_running = base.get::<u64>("running")? == timer.address_of("it.real.timer")?;
+    let signal = signal_of(timer)?;
+
+    // Since Linux 6.13, setting a timer only marks its queued signal as stale.
+    let is_stale = timer.has("it_signal_seq")
+        && timer.bytes("it_signal_seq")? != timer.bytes("it_sigqueue_seq")?;
+    // A list entry that points to itself isn't in any queue.
+    let is_queued = !is_stale && signal.get::<u64>("list.next")? != signal.address_of("list")?;
+
+    Ok(is_running || is_queued)
 }
 
 /// Before Linux 6.13, a timer only points to its signal.

@@ -72,11 +72,12 @@ impl ChildInjector {
     pub fn inject(&self, pid: i32) -> Result<OwnedFd, InjectError> {
         let request = [i64::from(pid).to_ne_bytes(), locate_instruction(pid)?.to_ne_bytes()];
         let child =
-            self.take_child().map_err(|cause| trace_error(pid, "fork the tracer", cause))?;
+            self.idle_or_new_child().map_err(|cause| trace_error(pid, "fork the tracer", cause))?;
 
         send(&child.socket, request.as_flattened(), SendFlags::NOSIGNAL)
             .map_err(|errno| trace_error(pid, "reach the tracer", errno.into()))?;
-        if matches!(wait_readable(&child.socket, CHILD_REPLY_TIMEOUT), Ok(false)) {
+        let has_timed_out = matches!(wait_readable(&child.socket, CHILD_REPLY_TIMEOUT), Ok(false));
+        if has_timed_out {
             return Err(InjectError::Busy { pid });
         }
 
@@ -92,7 +93,7 @@ impl ChildInjector {
         reply.map_err(|cause| from_errno(pid, cause))
     }
 
-    fn take_child(&self) -> io::Result<Arc<Child>> {
+    fn idle_or_new_child(&self) -> io::Result<Arc<Child>> {
         while let Some(child) = self.idle().pop() {
             if let Some(child) = child.upgrade() {
                 return Ok(child);

@@ -31,7 +31,7 @@ pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectErr
         has_mappings = true;
         match parse_code_range(&line.map_err(failed)?) {
             Some(CodeRange::Vdso(range)) => {
-                if let Some(found) = search(memory, &range) {
+                if let Some(found) = search_for_syscall(memory, &range) {
                     return Ok(found);
                 }
             }
@@ -47,7 +47,7 @@ pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectErr
 
     other_code
         .iter()
-        .find_map(|range| search(memory, range))
+        .find_map(|range| search_for_syscall(memory, range))
         .ok_or(InjectError::NoInstruction { pid })
 }
 
@@ -64,7 +64,7 @@ fn parse_code_range(line: &[u8]) -> Option<CodeRange> {
     }
 }
 
-fn search(memory: &File, range: &Range<u64>) -> Option<u64> {
+fn search_for_syscall(memory: &File, range: &Range<u64>) -> Option<u64> {
     const SEARCH_BYTES_MAX: u64 = 1 << 20;
     let mut code = vec![0; usize::try_from((range.end - range.start).min(SEARCH_BYTES_MAX)).ok()?];
     memory.read_exact_at(&mut code, range.start).ok()?;

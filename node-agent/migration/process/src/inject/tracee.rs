@@ -166,7 +166,8 @@ impl InjectionSession {
         self.set_registers(&registers)?;
         self.run_to_syscall_entry(saved)?;
 
-        // Any other syscall is canceled at its entry, but must still run to its exit stop.
+        // Another thread may have changed the code, so that the tracee has entered another syscall.
+        // That one is canceled at its entry, but must still run to its exit stop.
         let is_intended_call = self.verify_syscall_entry(&registers)?;
         self.run_to_syscall_exit()?;
         if !is_intended_call {
@@ -174,11 +175,10 @@ impl InjectionSession {
         }
 
         let after = self.context("read registers", ptrace::registers(self.pid))?;
-        let result = after.rax.cast_signed();
-        // The kernel returns an error as a negated errno, from -4095 to -1.
-        match i32::try_from(-i128::from(result)) {
-            Ok(errno @ 1..=4095) => {
-                let cause = io::Error::from_raw_os_error(errno);
+        // The kernel returns an error as a negated errno.
+        match i32::try_from(after.rax.cast_signed()) {
+            Ok(negated_errno @ -4095..=-1) => {
+                let cause = io::Error::from_raw_os_error(-negated_errno);
                 Err(InjectError::Syscall { pid: self.pid, number, cause })
             }
             _ => Ok(after.rax),

@@ -59,9 +59,9 @@ impl Tracee<'_> {
     /// the `deadline` has passed.
     pub(super) fn await_stop(&self, deadline: Option<Instant>) -> Result<StopReason, InjectError> {
         for attempt in 0_u32.. {
-            if let Some(stop) = ptrace::poll_stop(self.pid)
-                .map_err(|cause| trace_error(self.pid, "wait for a ptrace stop", cause))?
-            {
+            let stop = ptrace::poll_stop(self.pid)
+                .map_err(|cause| trace_error(self.pid, "wait for a ptrace stop", cause))?;
+            if let Some(stop) = stop {
                 return Ok(stop);
             }
 
@@ -72,7 +72,7 @@ impl Tracee<'_> {
             if attempt < YIELDING_POLLS {
                 thread::yield_now();
             } else {
-                self.pause()?;
+                self.sleep_unless_exited()?;
             }
         }
 
@@ -82,7 +82,7 @@ impl Tracee<'_> {
     /// Sleeps for one poll interval. Fails if the traced thread or its process has exited. That
     /// needs an explicit check: an exited main thread stays a zombie while other threads live, so
     /// waiting for it would not fail.
-    fn pause(&self) -> Result<(), InjectError> {
+    fn sleep_unless_exited(&self) -> Result<(), InjectError> {
         if !is_alive(self.pid) {
             return Err(InjectError::Exited { pid: self.pid });
         }

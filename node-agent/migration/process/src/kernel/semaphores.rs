@@ -45,13 +45,14 @@ impl UndoList {
     pub fn adjustments(self, sizes: &BTreeMap<u32, u16>) -> io::Result<Vec<SemaphoreAdjustment>> {
         // The kernel's list is circular, and each link lies inside its `struct sem_undo`.
         let head = self.0.member("sem_undo_list", "list_proc")?;
-        let link_to_entry = offset("sem_undo", "list_proc")?.wrapping_neg();
+        let link_offset = offset("sem_undo", "list_proc")?;
 
         let mut found = Vec::new();
         let mut visited_semaphores = 0;
         let mut link = head.read_pointer()?;
         while link != head {
-            let entry = link.plus(link_to_entry);
+            // Step back from the link to the start of its struct.
+            let entry = link.plus(link_offset.wrapping_neg());
             let set = entry.member("sem_undo", "semid")?.read_u32()?;
             let size = sizes.get(&set).copied().unwrap_or(0);
 

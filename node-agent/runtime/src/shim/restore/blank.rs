@@ -6,12 +6,12 @@ use std::os::fd::OwnedFd;
 use dray_migration::chain;
 use dray_migration::locks::HeldLock;
 
-use super::attach;
+use super::staging::attach;
 use crate::init::InitProgram;
 use crate::protocol::{Refusal, refused};
-use crate::shim::Shim;
 use crate::shim::create::create;
 use crate::shim::requests::no_process;
+use crate::shim::{RestoreVerdict, Shim};
 use crate::state::{ContainerPhase, ProcessId, RestoreHook};
 
 impl Shim {
@@ -53,7 +53,7 @@ impl Shim {
 
         self.resume_output().map_err(refused)?;
         self.defer_locks(locks);
-        self.restore_verdict = None;
+        self.restore_verdict = RestoreVerdict::Pending;
         self.state.phase = ContainerPhase::Restoring;
         Ok(())
     }

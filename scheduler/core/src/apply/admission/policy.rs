@@ -57,25 +57,29 @@ pub(super) fn check_footprint(
     new: Footprint,
 ) -> Result<(), Refusal> {
     let NamespacePolicy { max_tasks, max_objects, max_stored_size, .. } = *policy;
-
-    let (field, subject, rule) = if new.tasks > old.tasks.max(max_tasks.into()) {
-        ("spec", format!("{} tasks", new.tasks), format!("maxTasks: {max_tasks}"))
-    } else if let Some(objects) =
-        new.objects_since(old).filter(|objects| *objects > max_objects.into())
-    {
-        ("metadata.name", format!("{objects} objects"), format!("maxObjects: {max_objects}"))
-    } else if new.bytes > old.bytes.max(max_stored_size.0) {
-        (
-            "spec",
-            format!("{}Ki of specs and secrets", new.bytes.div_ceil(1024)),
-            format!("maxStoredSize: {max_stored_size}"),
-        )
-    } else {
-        return Ok(());
+    let deny = |field: &str, subject: String, rule: String| {
+        let problem = denial(namespace, &subject, &rule);
+        Err(Refusal::PolicyDenied { violations: vec![Violation { field: field.into(), problem }] })
     };
 
-    let violation = Violation { field: field.into(), problem: denial(namespace, &subject, &rule) };
-    Err(Refusal::PolicyDenied { violations: vec![violation] })
+    if new.tasks > old.tasks.max(max_tasks.into()) {
+        return deny("spec", format!("{} tasks", new.tasks), format!("maxTasks: {max_tasks}"));
+    }
+
+    // There is a count only if the change adds objects.
+    if let Some(objects) = new.objects_since(old)
+        && objects > u64::from(max_objects)
+    {
+        let subject = format!("{objects} objects");
+        return deny("metadata.name", subject, format!("maxObjects: {max_objects}"));
+    }
+
+    if new.bytes > old.bytes.max(max_stored_size.0) {
+        let subject = format!("{}Ki of specs and secrets", new.bytes.div_ceil(1024));
+        return deny("spec", subject, format!("maxStoredSize: {max_stored_size}"));
+    }
+
+    Ok(())
 }
 
 /// Refuses another image or checkpoint for a namespace that has `used_bytes` of them, if that is

@@ -17,41 +17,8 @@ impl<'a> Adoption<'a> {
     /// Rebuilds the image table. The log says which images the nodes that aren't ahead hold, and
     /// the assignments say so for the others. An image that no node holds is dropped.
     pub(super) fn adopt_images(&mut self) {
-        // The images are keyed by pinned reference (name and digest). A node that is ahead may hold
-        // more than its assignment lists, but reports those images when it connects.
-        let mut images: BTreeMap<String, Image> =
-            self.old.images().values().map(|record| (record.pinned(), record.clone())).collect();
-        for record in images.values_mut() {
-            record.holders.retain(|node| !self.ahead_nodes.contains(node));
-        }
-
-        // The newest report is applied last, so it decides which digest a tag points to.
-        let mut tags: BTreeMap<&str, &str> = self
-            .old
-            .images()
-            .values()
-            .map(|record| (&*record.reference, &*record.digest))
-            .collect();
-        for (node, report) in self.ahead.iter().rev() {
-            for ImageAssignment { reference, digest, holders, .. } in report.images.values() {
-                let new = Image {
-                    reference: reference.clone(),
-                    digest: digest.clone(),
-                    size_bytes: 0,
-                    holders: BTreeSet::new(),
-                    imported_ms: self.new.clock_ms,
-                    charge: None,
-                };
-
-                let image = images.entry(new.pinned()).or_insert(new);
-
-                // Only a node that lacks an image is told where to get it.
-                if holders.is_empty() {
-                    image.holders.insert((*node).clone());
-                }
-                tags.insert(reference, digest);
-            }
-        }
+        let images = self.merge_images();
+        let tags = self.merge_tags();
 
         // Store each image under its tag if that still points to it, or else under its pinned
         // reference.
@@ -67,11 +34,62 @@ impl<'a> Adoption<'a> {
             self.new.images.insert(reference.clone(), Image { reference, ..record });
         }
 
-        self.describe(
+        self.note_differences(
             Change::Image,
             &image_digests(self.old.images()),
             &image_digests(&self.new.images),
         );
+    }
+
+    /// Returns the images of the log and of the assignments, with their holders, by pinned
+    /// reference (name and digest).
+    fn merge_images(&self) -> BTreeMap<String, Image> {
+        let mut images: BTreeMap<String, Image> =
+            self.old.images().values().map(|record| (record.pinned(), record.clone())).collect();
+        // A node that is ahead may hold more than its assignment lists, but reports those images
+        // when it connects.
+        for record in images.values_mut() {
+            record.holders.retain(|node| !self.ahead_nodes.contains(node));
+        }
+
+        for (node, report) in self.ahead.iter().rev() {
+            for ImageAssignment { reference, digest, holders: sources, .. } in
+                report.images.values()
+            {
+                let new = Image {
+                    reference: reference.clone(),
+                    digest: digest.clone(),
+                    size_bytes: 0,
+                    holders: BTreeSet::new(),
+                    imported_ms: self.new.clock_ms,
+                    charge: None,
+                };
+                let image = images.entry(new.pinned()).or_insert(new);
+
+                // Only a node that lacks an image is told where to get it.
+                if sources.is_empty() {
+                    image.holders.insert((*node).clone());
+                }
+            }
+        }
+
+        images
+    }
+
+    /// Returns the digest that each tag points to. The newest report decides, or else the log.
+    fn merge_tags(&self) -> BTreeMap<&'a str, &'a str> {
+        let mut tags = BTreeMap::new();
+        for record in self.old.images().values() {
+            tags.insert(record.reference.as_str(), record.digest.as_str());
+        }
+
+        for &(_, report) in self.ahead.iter().rev() {
+            for assigned in report.images.values() {
+                tags.insert(assigned.reference.as_str(), assigned.digest.as_str());
+            }
+        }
+
+        tags
     }
 
     /// Adopts the checkpoints that the nodes that are ahead are told to keep. Drops any other
@@ -105,7 +123,7 @@ impl<'a> Adoption<'a> {
 
         let old = checkpoint_digests(self.old.checkpoints());
         let new = checkpoint_digests(&self.new.checkpoints);
-        self.describe(Change::Checkpoint, &old, &new);
+        self.note_differences(Change::Checkpoint, &old, &new);
     }
 
     /// Records `node` as a holder of a checkpoint. If no checkpoint has that name and digest, its
@@ -135,7 +153,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Notes the differences between two maps from name to digest.
-    fn describe<K: Ord + Clone>(
+    fn note_differences<K: Ord + Clone>(
         &mut self,
         object: fn(K) -> Change,
         old: &BTreeMap<K, String>,

@@ -31,10 +31,35 @@ impl<'a> Adoption<'a> {
     /// that a node had the right to run the task.
     pub(super) fn choose_claims(&mut self) -> Claims<'a> {
         let newest_first = self.usable_claims();
+        let mut claims = self.highest_epoch_claims(&newest_first);
 
-        // The highest epoch wins.
+        let mut taken_ips: BTreeSet<_> =
+            self.new.nodes.values().map(|node| node.overlay_ip).collect();
+        taken_ips.extend(self.ips_in_use(&claims));
+
+        // Two tasks may claim one IP: a node that was cut off may still have a deleted task whose
+        // IP was reused. The task in the newer report gets it, so the tasks go in that order.
+        let mut winners = Claims::new();
+        for id in newest_first.iter().map(|claim| &claim.task.task) {
+            let Some((id, claim)) = claims.remove_entry(id) else { continue };
+            let is_free = taken_ips.insert(claim.task.ip);
+            let is_allocated = is_free && self.new.addresses.claim(claim.task.ip);
+            if is_allocated {
+                winners.insert(id, claim);
+            } else {
+                let change =
+                    format!("will be stopped on {}: its IP is invalid or taken", claim.node);
+                self.note(&Change::Task(id.clone()), change);
+            }
+        }
+
+        winners
+    }
+
+    /// Returns each task's credible claim with the highest epoch. Of equals, the first wins.
+    fn highest_epoch_claims(&self, all: &[Claim<'a>]) -> Claims<'a> {
         let mut claims = Claims::new();
-        for claim in &newest_first {
+        for claim in all {
             if !self.is_plausible(claim) || self.is_outranked_by_log(claim) {
                 continue;
             }
@@ -45,25 +70,7 @@ impl<'a> Adoption<'a> {
             }
         }
 
-        let mut taken_ips: BTreeSet<_> =
-            self.new.nodes.values().map(|node| node.overlay_ip).collect();
-        taken_ips.extend(self.ips_in_use(&claims));
-
-        // Two tasks may claim one IP: a node that was cut off may still have a deleted task whose
-        // IP was reused. The task in the newer report gets it.
-        let mut winners = Claims::new();
-        for claim in newest_first {
-            let Some((id, best)) = claims.remove_entry(&claim.task.task) else { continue };
-            if taken_ips.insert(best.task.ip) && self.new.addresses.claim(best.task.ip) {
-                winners.insert(id, best);
-            } else {
-                let change =
-                    format!("will be stopped on {}: its IP is invalid or taken", best.node);
-                self.note(&Change::Task(id.clone()), change);
-            }
-        }
-
-        winners
+        claims
     }
 
     /// Returns the claims of all nodes that are ahead, except late ones whose revision number has
@@ -92,12 +99,13 @@ impl<'a> Adoption<'a> {
     fn claims_in(&self, node: &'a NodeName, report: &'a Assignment) -> Vec<Claim<'a>> {
         let mut claims: Vec<_> = report.tasks.values().map(|task| Claim { node, task }).collect();
 
-        for sent in committed(report) {
+        for sent in unfinished_committed(report) {
             if sent.side != Side::Source || sent.phase != MigrationPhase::Committed {
                 continue;
             }
 
-            // A target that has reported must know the migration too.
+            // A target that hasn't reported is taken at the source's word. One that has reported
+            // must know the migration too.
             let task = match self.reports.get(&sent.peer) {
                 None => &sent.task,
                 Some(&target) => match target.migrations.get(&sent.migration) {
@@ -151,12 +159,13 @@ impl<'a> Adoption<'a> {
             claims.values().map(|claim| claim.task.ip).chain(overlay_ips).collect();
         for task in self.old.tasks().values() {
             let is_claimed = claims.contains_key(&task.id);
-            if !is_claimed && !self.has_left(task) && !taken_ips.contains(&task.ip) {
+            let is_ip_taken = taken_ips.contains(&task.ip);
+            if !is_claimed && !self.is_on_ahead_node(task) && !is_ip_taken {
                 continue;
             }
 
             self.new.tasks.remove(&task.id);
-            if !taken_ips.contains(&task.ip) {
+            if !is_ip_taken {
                 self.new.addresses.release(task.ip);
             }
 
@@ -171,41 +180,22 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// Whether the node on which the log has a task knows better.
-    pub(super) fn has_left(&self, task: &Task) -> bool {
+    /// Whether the log has a task, not yet stopped, on a node that is ahead and so knows better.
+    pub(super) fn is_on_ahead_node(&self, task: &Task) -> bool {
         task.observed.phase != TaskPhase::Stopped
             && task.node.as_ref().is_some_and(|node| self.ahead_nodes.contains(node))
     }
 
     /// Stores a task as its winning claim describes it, and notes how that differs from the log.
-    fn adopt_task(&mut self, Claim { node, task: assigned }: Claim<'a>) {
+    fn adopt_task(&mut self, claim: Claim<'a>) {
+        let Claim { node, task: assigned } = claim;
         let id = &assigned.task;
         let now_ms = self.new.clock_ms;
         let old = self.old.task(id);
         // The log's record, if it is about the same run of the task: on this node, at this epoch.
         let same_instance =
             old.filter(|old| old.node.as_ref() == Some(node) && old.epoch == assigned.epoch);
-        match old.and_then(|old| old.node.as_ref()) {
-            Some(former) if former != node => {
-                self.note(&Change::Task(id.clone()), format!("on {node}, not on {former}"))
-            }
-            Some(_) if same_instance.is_some_and(|old| old.ip == assigned.ip) => {}
-            Some(_) => self.note(&Change::Task(id.clone()), format!("was placed on {node} again")),
-            None => self.note(&Change::Task(id.clone()), format!("new, on {node}")),
-        }
-
-        if assigned.desired == DesiredState::Stop
-            && same_instance.is_none_or(|old| old.desired == DesiredState::Run)
-        {
-            self.note(&Change::Task(id.clone()), "was being stopped");
-        }
-
-        if self.has_missed_outcome(node, id) {
-            self.note(
-                &Change::Task(id.clone()),
-                format!("{node} missed the end of its migration, so this copy may be outdated"),
-            );
-        }
+        self.note_task_differences(claim, same_instance);
 
         let task = Task {
             id: id.clone(),
@@ -217,7 +207,7 @@ impl<'a> Adoption<'a> {
             epoch: assigned.epoch,
             desired: assigned.desired,
             stop_index: 0,
-            observed: status(assigned, same_instance, now_ms),
+            observed: assumed_status(assigned, same_instance, now_ms),
             migration: None,
             created_ms: old.map_or(now_ms, |old| old.created_ms),
             restore: assigned
@@ -237,6 +227,37 @@ impl<'a> Adoption<'a> {
         );
 
         self.new.tasks.insert(id.clone(), task.into());
+    }
+
+    /// Notes for the admin how a claimed task differs from the log. `same_instance` is the log's
+    /// record of the task, if that has the claim's node and epoch.
+    fn note_task_differences(&mut self, claim: Claim<'a>, same_instance: Option<&Task>) {
+        let Claim { node, task: assigned } = claim;
+        let id = &assigned.task;
+        let object = Change::Task(id.clone());
+
+        let logged_node = self.old.task(id).and_then(|old| old.node.as_ref());
+        let is_unchanged = same_instance.is_some_and(|old| old.ip == assigned.ip);
+        match logged_node {
+            None => self.note(&object, format!("new, on {node}")),
+            Some(former) if former != node => {
+                self.note(&object, format!("on {node}, not on {former}"))
+            }
+            Some(_) if !is_unchanged => self.note(&object, format!("was placed on {node} again")),
+            Some(_) => {}
+        }
+
+        if assigned.desired == DesiredState::Stop
+            && same_instance.is_none_or(|old| old.desired == DesiredState::Run)
+        {
+            self.note(&object, "was being stopped");
+        }
+
+        if self.has_missed_outcome(node, id) {
+            let change =
+                format!("{node} missed the end of its migration, so this copy may be outdated");
+            self.note(&object, change);
+        }
     }
 
     /// Whether a node still waits for the outcome of a task's migration that its target has long
@@ -275,7 +296,7 @@ impl<'a> Adoption<'a> {
 
         // The newest report is applied last.
         for (node, report) in self.ahead.clone().into_iter().rev() {
-            for assigned in committed(report) {
+            for assigned in unfinished_committed(report) {
                 self.adopt_migration(node, assigned);
             }
         }
@@ -286,7 +307,7 @@ impl<'a> Adoption<'a> {
     fn adopt_migration(&mut self, reporter: &NodeName, assigned: &MigrationAssignment) {
         let id = assigned.migration;
         let phase = assigned.phase;
-        let (source, target) = sides(reporter, assigned);
+        let (source, target) = source_and_target(reporter, assigned);
         if id.0 > COUNTER_MAX || !self.new.nodes.contains_key(source) {
             return;
         }
@@ -298,6 +319,7 @@ impl<'a> Adoption<'a> {
             return;
         }
 
+        // A task is linked to its migration only until it has resumed on the target.
         task.migration = if phase == MigrationPhase::Committed { Some(id) } else { None };
         self.new.migrations.reopen(Migration {
             id,
@@ -321,15 +343,14 @@ impl<'a> Adoption<'a> {
     }
 }
 
-fn committed(report: &Assignment) -> impl Iterator<Item = &MigrationAssignment> {
+fn unfinished_committed(report: &Assignment) -> impl Iterator<Item = &MigrationAssignment> {
     report
         .migrations
         .values()
         .filter(|m| m.phase >= MigrationPhase::Committed && !m.phase.is_final())
 }
 
-/// Returns the source and the target.
-fn sides<'a>(
+fn source_and_target<'a>(
     reporter: &'a NodeName,
     migration: &'a MigrationAssignment,
 ) -> (&'a NodeName, &'a NodeName) {
@@ -341,7 +362,7 @@ fn sides<'a>(
 
 /// The status of a task until its node reports one. A running task must count as ready, or its
 /// service would drop it.
-fn status(assigned: &TaskAssignment, same: Option<&Task>, now_ms: u64) -> TaskStatus {
+fn assumed_status(assigned: &TaskAssignment, same: Option<&Task>, now_ms: u64) -> TaskStatus {
     let may_not_have_run =
         assigned.restore.is_some() || assigned.volumes.iter().any(|volume| !volume.used);
     let phase = if assigned.finished {

@@ -27,7 +27,8 @@ impl<'a> Adoption<'a> {
     /// Rebuilds the volume records: first those of the claimed tasks, then all others, then the
     /// replicas.
     pub(super) fn adopt_volumes(&mut self, claims: &Claims<'a>) {
-        // The lost entries may have made a discarded directory the only current copy.
+        // The lost entries may have made a discarded directory the only current copy, so no
+        // pending deletion is carried out.
         self.new.volumes.discarded.clear();
 
         // The claims replace whatever the log says about their tasks' volumes and directories.
@@ -52,19 +53,19 @@ impl<'a> Adoption<'a> {
 
     /// Decides about the volumes and copies that no adopted task uses.
     fn locate_unclaimed(&mut self, claims: &Claims<'a>) {
-        let is_complete = self.old.missing_nodes().is_empty();
+        let all_reported = self.old.missing_nodes().is_empty();
         let all = self.candidates();
 
         for (id, others) in self.unlisted_by_volume(&all) {
             if !is_claimed(claims, &id) {
-                self.locate(id, &others, &all, is_complete);
+                self.choose_current_copy(id, &others, &all, all_reported);
             } else if let Some(other) = others.first() {
                 let change = format!("{} has another copy, which is kept", other.node);
                 self.note(&Change::Volume(Box::new(id)), change);
             }
         }
 
-        if !is_complete {
+        if !all_reported {
             self.guard_empty_slots(claims);
         }
         self.keep_groups_together();
@@ -83,7 +84,7 @@ impl<'a> Adoption<'a> {
                 continue;
             };
 
-            let mut volume = self.moved(
+            let mut volume = self.record_for_copy(
                 &id,
                 Candidate { node, dir: &assigned.dir, size_bytes: assigned.size_bytes },
             );
@@ -91,12 +92,15 @@ impl<'a> Adoption<'a> {
             volume.project = project.cloned();
             // If the template has the volume, apply the size and the reservation that it requests.
             let mount = task.template.volumes().find(|mount| mount.name == assigned.name);
-            self.new.volumes.records.insert(id, mount.into_iter().fold(volume, expanded));
+            if let Some(mount) = mount {
+                volume = expanded(volume, mount);
+            }
+            self.new.volumes.records.insert(id, volume);
         }
     }
 
     /// Returns the record of a volume whose current copy is `to`.
-    fn moved(&self, id: &VolumeId, to: Candidate<'_>) -> Volume {
+    fn record_for_copy(&self, id: &VolumeId, to: Candidate<'_>) -> Volume {
         let node = to.node.clone();
         let dir = to.dir.clone();
         let size_bytes = to.size_bytes;
@@ -187,7 +191,7 @@ impl<'a> Adoption<'a> {
     /// Decides which copy is current for a volume that no adopted task uses. `unlisted` has its
     /// copies that no record lists, and `candidates` has those of all volumes. `all_reported` says
     /// that all nodes have reported.
-    fn locate(
+    fn choose_current_copy(
         &mut self,
         id: VolumeId,
         unlisted: &[Candidate<'a>],
@@ -195,8 +199,8 @@ impl<'a> Adoption<'a> {
         all_reported: bool,
     ) {
         let known = self.new.volumes.records.get(&id).cloned();
-        // The copy that the log lists has been reported, or its node hasn't reported.
-        let may_be_there = known.as_ref().is_some_and(|known| {
+        // The copy that the log lists is a candidate, or its node hasn't reported.
+        let listed_copy_may_exist = known.as_ref().is_some_and(|known| {
             candidates.contains_key(&known.dir) || !self.reports.contains_key(&known.node)
         });
 
@@ -210,40 +214,47 @@ impl<'a> Adoption<'a> {
 
         match (known, unlisted) {
             (None, []) => {}
-            (Some(known), []) => self.check_only_copy(known, may_be_there, all_reported),
+            (Some(known), []) => {
+                self.decide_on_listed_copy(known, listed_copy_may_exist, all_reported)
+            }
             // The only copy that exists anywhere must be the current one.
-            (_, [only]) if all_reported && !may_be_there => {
-                let volume = Volume { used: true, ..self.moved(&id, *only) };
-                self.put_located(volume, format!("on {}", only.node));
+            (_, [only]) if all_reported && !listed_copy_may_exist => {
+                let volume = Volume { used: true, ..self.record_for_copy(&id, *only) };
+                self.put_and_note(volume, format!("on {}", only.node));
             }
             // Several copies may be the current one, so an admin has to choose.
             (known, [first, ..]) => {
-                let volume = known.unwrap_or_else(|| self.moved(&id, *first));
+                let volume = known.unwrap_or_else(|| self.record_for_copy(&id, *first));
                 let change = "its current copy is unknown; attach one of its found volumes";
-                self.put_located(missing(volume), change);
+                self.put_and_note(marked_missing(volume), change);
             }
         }
     }
 
     /// Decides about a volume for which there is no candidate but the copy that the log lists.
-    fn check_only_copy(&mut self, known: Volume, may_be_there: bool, is_complete: bool) {
+    fn decide_on_listed_copy(
+        &mut self,
+        known: Volume,
+        listed_copy_may_exist: bool,
+        all_reported: bool,
+    ) {
         let id = &known.id;
-        let has_task_left =
-            !id.is_detached() && self.old.task(&id.task).is_some_and(|task| self.has_left(task));
+        let has_task_left = !id.is_detached()
+            && self.old.task(&id.task).is_some_and(|task| self.is_on_ahead_node(task));
 
-        if !known.used && !may_be_there && self.ahead_nodes.contains(&known.node) {
+        if !known.used && !listed_copy_may_exist && self.ahead_nodes.contains(&known.node) {
             // It never had data.
             self.new.volumes.records.remove(id);
-        } else if has_task_left && !is_complete {
+        } else if has_task_left && !all_reported {
             let change =
                 "its task may have moved to a missing node; attach a found volume, or delete it";
-            self.put_located(missing(known), change);
-        } else if known.used && !may_be_there {
-            self.put_located(missing(known), "no longer on any node that has reported");
+            self.put_and_note(marked_missing(known), change);
+        } else if known.used && !listed_copy_may_exist {
+            self.put_and_note(marked_missing(known), "no longer on any node that has reported");
         }
     }
 
-    fn put_located(&mut self, volume: Volume, change: impl Into<String>) {
+    fn put_and_note(&mut self, volume: Volume, change: impl Into<String>) {
         self.note(&Change::Volume(Box::new(volume.id.clone())), change);
         self.new.volumes.records.insert(volume.id.clone(), volume);
     }
@@ -263,7 +274,7 @@ impl<'a> Adoption<'a> {
                 self.new
                     .volumes
                     .records
-                    .insert(volume.id.clone(), missing(Volume { node, ..volume.clone() }));
+                    .insert(volume.id.clone(), marked_missing(Volume { node, ..volume.clone() }));
             }
         }
     }
@@ -291,7 +302,7 @@ impl<'a> Adoption<'a> {
                     let dir = VolumeDir::new(&id, now_ms, Epoch(0));
                     let volume = Volume::new(id, node.clone(), dir, mount.size.0, now_ms);
                     let change = "may be on a missing node; attach a found volume, or delete it";
-                    self.put_located(missing(volume), change);
+                    self.put_and_note(marked_missing(volume), change);
                 }
             }
         }
@@ -315,8 +326,8 @@ impl<'a> Adoption<'a> {
     /// still treats it as a replica. Any other copy may have become a primary, and becomes a found
     /// volume.
     fn replica_of(&self, volume: &Volume) -> Option<VolumeReplica> {
-        // Neither a detached volume nor one that is marked missing is replicated.
-        if volume.id.is_detached() || volume.dir == volume.dir.for_missing() {
+        let is_marked_missing = volume.dir == volume.dir.for_missing();
+        if volume.id.is_detached() || is_marked_missing {
             return None;
         }
 
@@ -365,6 +376,6 @@ fn is_mounted(report: &Assignment, dir: &VolumeDir) -> bool {
     report.tasks.values().flat_map(|task| &task.volumes).any(|one| one.dir == *dir)
 }
 
-fn missing(volume: Volume) -> Volume {
+fn marked_missing(volume: Volume) -> Volume {
     Volume { dir: volume.dir.for_missing(), used: true, ..volume }
 }

@@ -34,7 +34,7 @@ impl<'a> Adoption<'a> {
 
         let mut settings = self.newest_settings();
         for (name, templates) in running {
-            match check(name, settings.remove(name), &templates) {
+            match validate_reported(name, settings.remove(name), &templates) {
                 Ok(settings) => self.adopt_workload(name, &settings, templates),
                 Err(problem) => {
                     self.note(
@@ -60,18 +60,12 @@ impl<'a> Adoption<'a> {
         let old = self.old.workload(name);
         // A record with another creation time is of a deleted workload that had the same name.
         let same_workload = old.filter(|old| old.created_ms == settings.created_ms);
-        let latest_running = running.keys().copied().max().unwrap_or_default();
+        let revision = self.choose_revision(name, settings, same_workload, &running);
+
         let mut templates = self.new.templates.get(name).cloned().unwrap_or_default();
-
-        // The settings may name a revision that has reached no node. Unless the log has its
-        // template, that revision is lost, and the latest one that runs takes its place.
-        let has_template = same_workload.is_some() && templates.contains_key(&settings.revision);
-        let revision =
-            if has_template { latest_running.max(settings.revision) } else { latest_running };
-        let is_updating = running.keys().any(|other| *other != revision);
         templates.extend(running.clone());
-
         let Some(pinned) = templates.get(&revision) else { return };
+
         // If the log has this very revision, keep its template as the user wrote it. Otherwise
         // derive that from the one that runs, which is pinned to image digests and secret values.
         let same_revision = same_workload.filter(|old| {
@@ -81,7 +75,12 @@ impl<'a> Adoption<'a> {
             Some(old) => old.spec.template.clone(),
             None => unpinned(pinned),
         };
-        let now_ms = self.new.clock_ms;
+
+        let is_updating = running.keys().any(|other| *other != revision);
+        let rollout = match same_revision {
+            Some(old) if old.rollout == settings.rollout => old.rollout,
+            _ => adopted_rollout(settings, is_updating, self.new.clock_ms),
+        };
 
         let mut workload = Workload {
             name: name.clone(),
@@ -92,10 +91,7 @@ impl<'a> Adoption<'a> {
             created_ms: settings.created_ms,
             deleting: settings.deleting,
             discards_volumes: false,
-            rollout: match same_revision {
-                Some(old) if old.rollout == settings.rollout => old.rollout,
-                _ => adopted_rollout(settings, is_updating, now_ms),
-            },
+            rollout,
             revisions: same_workload.map(|old| old.revisions.clone()).unwrap_or_default(),
             daemon_slots: same_workload.map(|old| old.daemon_slots.clone()).unwrap_or_default(),
             runs: same_workload.map(|old| old.runs.clone()).unwrap_or_default(),
@@ -103,29 +99,53 @@ impl<'a> Adoption<'a> {
             service_ip: self.service_ip(name, settings),
         };
         workload.revisions.retain(|other, _| *other <= revision);
-        workload.runs.extend(settings.run.clone().map(|run| (revision, run)));
-
-        // If the lost revision was a job's next run, end the earlier run. Going on with it would
-        // repeat its finished tasks.
-        if revision < settings.revision
-            && let Some(run) = workload.runs.get_mut(&revision)
-        {
-            run.ended_ms.get_or_insert(now_ms);
-            self.note(
-                &Change::Workload(name.clone()),
-                "its latest run is lost; restart or apply it again",
-            );
-        }
-
+        self.adopt_latest_run(&mut workload, settings);
         if old != Some(&workload) {
             workload.etag = self.new.applied.to_string();
         }
 
-        self.describe_workload(same_workload, &workload, &running);
+        self.note_workload_differences(same_workload, &workload, &running);
+        self.note_lost_dependencies(&workload, &running);
         self.ensure_namespace(name.namespace());
         self.new.templates.insert(name.clone(), templates);
-
         self.new.workloads.insert(name.clone(), workload.into());
+    }
+
+    /// Returns an adopted workload's current revision. `logged` is the log's record of it.
+    ///
+    /// The settings may name a revision that has reached no node. Unless the log has its template,
+    /// that revision is lost, and the latest one that runs takes its place.
+    fn choose_revision(
+        &self,
+        name: &WorkloadName,
+        settings: &WorkloadSettings,
+        logged: Option<&Workload>,
+        running: &Templates,
+    ) -> u64 {
+        let latest_running = running.keys().copied().max().unwrap_or_default();
+        let templates = self.new.templates.get(name);
+        let has_template = logged.is_some()
+            && templates.is_some_and(|templates| templates.contains_key(&settings.revision));
+
+        if has_template { latest_running.max(settings.revision) } else { latest_running }
+    }
+
+    /// Adds a job's reported run to its history, as the run of the adopted revision.
+    fn adopt_latest_run(&mut self, workload: &mut Workload, settings: &WorkloadSettings) {
+        if let Some(run) = &settings.run {
+            workload.runs.insert(workload.revision, run.clone());
+        }
+
+        // If the lost revision was a job's next run, end the earlier run. Going on with it would
+        // repeat its finished tasks.
+        let is_revision_lost = workload.revision < settings.revision;
+        if is_revision_lost && let Some(run) = workload.runs.get_mut(&workload.revision) {
+            run.ended_ms.get_or_insert(self.new.clock_ms);
+            self.note(
+                &Change::Workload(workload.name.clone()),
+                "its latest run is lost; restart or apply it again",
+            );
+        }
     }
 
     /// Returns the newest settings of each reported workload. The log's are newer than those of an
@@ -173,9 +193,13 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// Notes for the admin how an adopted workload differs from the log, and what it needs that is
-    /// lost.
-    fn describe_workload(&mut self, old: Option<&Workload>, new: &Workload, running: &Templates) {
+    /// Notes for the admin how an adopted workload differs from the log.
+    fn note_workload_differences(
+        &mut self,
+        old: Option<&Workload>,
+        new: &Workload,
+        running: &Templates,
+    ) {
         let object = Change::Workload(new.name.clone());
         match old.map(|old| changed_fields(old, new)) {
             None => self.note(&object, "new"),
@@ -204,12 +228,16 @@ impl<'a> Adoption<'a> {
                 ),
             );
         }
+    }
 
+    /// Notes for the admin what an adopted workload needs and the log lacks: its pool of floating
+    /// IPs, and the secret values that its tasks run with.
+    fn note_lost_dependencies(&mut self, new: &Workload, running: &Templates) {
         if let Some(request) = &new.spec.floating_ip
             && let Err(why) = crate::floating_ips::candidates(self.old, &new.name, request)
         {
             self.note(
-                &object,
+                &Change::Workload(new.name.clone()),
                 format!("its IpPool is lost; apply the pool again before a task restarts ({why})"),
             );
         }
@@ -233,7 +261,8 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// Brings the workloads in line with the adopted tasks.
+    /// Brings the workloads in line with the adopted tasks, and keeps them from repeating what the
+    /// lost entries may have done or undone.
     pub(super) fn settle_workloads(&mut self, claims: &Claims<'a>) {
         if self.ahead.is_empty() {
             return;
@@ -244,7 +273,7 @@ impl<'a> Adoption<'a> {
         let ports_in_use: BTreeSet<_> = placed_now
             .iter()
             .filter_map(|name| self.new.workloads.get(name))
-            .flat_map(|workload| published(workload))
+            .flat_map(|workload| published_ports(workload))
             .collect();
 
         for workload in self.new.workloads.clone().values() {
@@ -253,7 +282,7 @@ impl<'a> Adoption<'a> {
 
             let is_gone = placed_before.contains(&name) && !placed_now.contains(&name);
             if is_gone && !workload.deleting {
-                let change = retire(&mut workload, &ports_in_use);
+                let change = keep_from_starting(&mut workload, &ports_in_use);
                 workload.etag = self.new.applied.to_string();
                 self.note(
                     &Change::Workload(name.clone()),
@@ -310,7 +339,7 @@ fn placed_workloads<'t>(tasks: impl Iterator<Item = &'t Arc<Task>>) -> BTreeSet<
 }
 
 /// Checks what the nodes report about a workload, as `apply` would.
-fn check(
+fn validate_reported(
     name: &WorkloadName,
     settings: Option<WorkloadSettings>,
     templates: &Templates,
@@ -318,17 +347,20 @@ fn check(
     let settings = settings
         .filter(|settings| settings.revision <= COUNTER_MAX)
         .ok_or("no node reports valid settings")?;
-    for (age, template) in templates.values().rev().enumerate() {
+
+    let newest_revision = templates.keys().next_back();
+    for (revision, template) in templates.iter().rev() {
         let found = violations(
             name.as_str(),
             &settings.labels,
             &settings.spec.with_template(unpinned(template)),
         );
 
-        // The newest revision (`age` 0) must be valid as a whole. The settings need not fit an
-        // older revision's template, so only the template itself counts there.
+        // The newest revision must be valid as a whole. The settings need not fit an older
+        // revision's template, so only the template itself counts there.
+        let is_newest = Some(revision) == newest_revision;
         if let Some(violation) =
-            found.iter().find(|violation| age == 0 || violation.field.contains("template"))
+            found.iter().find(|violation| is_newest || violation.field.contains("template"))
         {
             return Err(format!("{}: {}", violation.field, violation.problem));
         }
@@ -347,8 +379,11 @@ fn adopted_rollout(settings: &WorkloadSettings, is_updating: bool, now_ms: u64) 
 /// Keeps a workload from starting again, because it was probably deleted. Returns what was done, in
 /// words. A service or a cron job is only stopped, unless one of its published ports is in
 /// `ports_in_use` by another workload.
-fn retire(workload: &mut Workload, ports_in_use: &BTreeSet<(Protocol, u16)>) -> &'static str {
-    let has_lost_port = published(workload).any(|port| ports_in_use.contains(&port));
+fn keep_from_starting(
+    workload: &mut Workload,
+    ports_in_use: &BTreeSet<(Protocol, u16)>,
+) -> &'static str {
+    let has_lost_port = published_ports(workload).any(|port| ports_in_use.contains(&port));
     match (workload.spec.kind, &mut workload.spec.cron) {
         (WorkloadKind::Service, _) if !has_lost_port => {
             workload.spec.replicas = 0;
@@ -370,7 +405,7 @@ fn retire(workload: &mut Workload, ports_in_use: &BTreeSet<(Protocol, u16)>) -> 
     }
 }
 
-fn published(workload: &Workload) -> impl Iterator<Item = (Protocol, u16)> {
+fn published_ports(workload: &Workload) -> impl Iterator<Item = (Protocol, u16)> {
     workload.spec.template.published_ports().map(|(_, port)| port)
 }
 

@@ -22,7 +22,7 @@ pub(super) fn conditions(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<
         [
             deleted_watch(fd, facts),
             deferred_handshake(fd, facts),
-            (fd.socket.is_some() && facts.closed_peer_inodes.contains(&fd.file.1))
+            (fd.socket.is_some() && facts.closed_peer_inodes.contains(&fd.inode()))
                 .then_some(ProcessCondition::ClosedSender(fd.fd)),
         ]
     });
@@ -47,7 +47,7 @@ fn deleted_watch(inotify: &Descriptor, facts: &ContainerFacts) -> Option<Process
     // A watch reports the mount's device. On overlayfs, stat(2) may report a different one.
     let is_watched = |fd: &&Descriptor| {
         let mount = facts.mounts.iter().find(|mount| mount.id == fd.mount);
-        mount.is_some_and(|mount| inotify.watched.contains(&(mount.device.clone(), fd.file.1)))
+        mount.is_some_and(|mount| inotify.watched.contains(&(mount.device.clone(), fd.inode())))
     };
     let open = facts.processes.iter().flat_map(|process| &process.descriptors);
     let file = open.filter(|fd| fd.deleted_bytes.is_some()).find(is_watched)?;

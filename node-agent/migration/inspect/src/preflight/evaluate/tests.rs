@@ -305,8 +305,8 @@ fn unprovided_mounts_block() {
         mount(4, "/data/again", "ext4", "8:1"),
         mount(5, "/mnt", "nfs4", "0:50"),
     ];
-    let found = mounts(&mounted, &[PathBuf::from("/data")]);
+    let found = mount_blockers(&mounted, &[PathBuf::from("/data")]);
     assert_eq!(found, [Blocker::Mount { path: "/mnt".into(), kind: "nfs4".into() }]);
 
-    assert_eq!(mounts(&mounted, &[]).len(), 3);
+    assert_eq!(mount_blockers(&mounted, &[]).len(), 3);
 }

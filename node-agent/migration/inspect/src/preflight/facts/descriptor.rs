@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use dray_fixups::{locks, sockets, watches};
@@ -59,6 +59,13 @@ pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) is_partly_read: bool,
 }
 
+impl Descriptor {
+    pub(in crate::preflight) fn inode(&self) -> u64 {
+        let (_device, inode) = self.file;
+        inode
+    }
+}
+
 /// What the pre-migration (preflight) checks know about a socket.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::preflight) struct SocketFacts {
@@ -95,72 +102,115 @@ pub(super) fn descriptors(
         };
 
         // Skip descriptors that were closed since they were listed.
-        let (Ok(link), Ok(meta)) = (fs::read_link(entry.path()), fs::metadata(entry.path())) else {
-            continue;
-        };
+        let path = entry.path();
+        let (Ok(link), Ok(meta)) = (fs::read_link(&path), fs::metadata(&path)) else { continue };
 
-        // Skip the fdinfo of an epoll instance: the kernel would list every watched descriptor, of
-        // which there can be millions.
-        let is_epoll = link.as_os_str() == "anon_inode:[eventpoll]";
-        let info = if is_epoll {
-            String::new()
-        } else {
-            bounded::read_to_string(base.join("fdinfo").join(entry.file_name())).unwrap_or_default()
-        };
-        budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
+        let fdinfo = read_fdinfo(base, fd, &link);
+        budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + fdinfo.len())?;
 
-        // Identify a socket by its protocol's name where that suffices. Reading its options takes a
-        // duplicate, which is unsafe for a connection (see `SocketAccess`).
-        let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
-        let facts_by_name = if is_socket { named_socket_facts(&entry.path()) } else { None };
-        let needs_options = match access {
-            SocketAccess::Duplicate(inodes) => {
-                is_socket && (facts_by_name.is_none() || inodes.contains(&meta.ino()))
-            }
-            SocketAccess::ByName => false,
-        };
-
-        let duplicate = if needs_options {
-            duplicate_socket(&owner, fd, &entry.path(), meta.ino())?
-        } else {
-            None
-        };
-        let duplicate = duplicate.as_ref();
-
-        // The descriptor number may have been reused for a non-socket by now.
-        let socket = duplicate.and_then(|socket| socket_facts(socket).ok()).or(facts_by_name);
-        found.push(Descriptor {
-            fd,
-            is_partly_read: meta.is_dir()
-                && matches!(DirectoryPosition::of(pid, fd, &info), Ok(DirectoryPosition::Midway)),
-            link: link.to_string_lossy().into_owned(),
-            mount: number(&info, "mnt_id").unwrap_or(0),
-            file: (meta.dev(), meta.ino()),
-            deleted_bytes: deleted_bytes(&meta),
-            storage: Storage::of(&entry.path(), &meta),
-            is_replaced: meta.nlink() == 0
-                && statvfs(entry.path())
-                    .is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)),
-            device: device(&meta),
-            is_semaphore: number(&info, SEMAPHORE) == Some(1),
-            socket,
-            flags: i32::from_str_radix(Fields::of(&info).get("flags"), 8).unwrap_or(0),
-            terminal: number(&info, "tty-index"),
-            watched: info.lines().filter_map(watched).collect(),
-            defer_accept: duplicate.and_then(DeferAcceptListener::of),
-            is_unread_netlink: socket.is_some_and(|socket| socket.family == libc::AF_NETLINK)
-                && duplicate.is_some_and(is_readable),
-            is_message_queue: meta.is_file()
-                && statfs(entry.path()).is_ok_and(|system| system.f_type == MQUEUE_MAGIC),
-            locks: locks::LockEntry::parse_fdinfo(&info).collect(),
-        });
+        let open = OpenFile { fd, path, link, meta, fdinfo };
+        let socket = open.inspect_socket(&owner, access)?;
+        found.push(open.describe(pid, &socket));
     }
 
     Ok(found)
 }
 
-/// The protocol of a socket that was just closed is unknown, too. Its
-/// number may belong to a new connection by now.
+/// Reads a descriptor's fdinfo, or nothing if that fails. Skips an epoll instance, for which the
+/// kernel would list every watched descriptor, of which there can be millions.
+fn read_fdinfo(base: &Path, fd: i32, link: &Path) -> String {
+    if link.as_os_str() == "anon_inode:[eventpoll]" {
+        return String::new();
+    }
+    bounded::read_to_string(base.join(format!("fdinfo/{fd}"))).unwrap_or_default()
+}
+
+/// What `/proc` shows about an open descriptor.
+struct OpenFile {
+    fd: i32,
+    /// `/proc/PID/fd/FD`.
+    path: PathBuf,
+    /// The target of that symlink.
+    link: PathBuf,
+    meta: fs::Metadata,
+    fdinfo: String,
+}
+
+/// What is known about a descriptor as a socket. Both fields are `None` for any other file.
+#[derive(Default)]
+struct InspectedSocket {
+    facts: Option<SocketFacts>,
+    /// Set if the socket's options had to be read.
+    duplicate: Option<OwnedFd>,
+}
+
+impl OpenFile {
+    /// Identifies a socket by its protocol's name where that suffices. Reading its options takes a
+    /// duplicate, which is unsafe for a connection (see [`SocketAccess`]).
+    fn inspect_socket(
+        &self,
+        owner: &sockets::FdOwner,
+        access: SocketAccess<'_>,
+    ) -> io::Result<InspectedSocket> {
+        if !self.link.as_os_str().as_encoded_bytes().starts_with(b"socket:") {
+            return Ok(InspectedSocket::default());
+        }
+
+        let inode = self.meta.ino();
+        let facts_by_name = named_socket_facts(&self.path);
+        let needs_options = match access {
+            SocketAccess::Duplicate(inodes) => facts_by_name.is_none() || inodes.contains(&inode),
+            SocketAccess::ByName => false,
+        };
+        if !needs_options {
+            return Ok(InspectedSocket { facts: facts_by_name, duplicate: None });
+        }
+
+        let duplicate = duplicate_socket(owner, self.fd, &self.path, inode)?;
+        // The descriptor number may have been reused for a non-socket by now.
+        let facts_by_options = duplicate.as_ref().and_then(|socket| socket_facts(socket).ok());
+        Ok(InspectedSocket { facts: facts_by_options.or(facts_by_name), duplicate })
+    }
+
+    fn describe(&self, pid: i32, socket: &InspectedSocket) -> Descriptor {
+        let Self { fd, path, link, meta, fdinfo } = self;
+        let duplicate = socket.duplicate.as_ref();
+        let is_netlink = socket.facts.is_some_and(|facts| facts.family == libc::AF_NETLINK);
+
+        Descriptor {
+            fd: *fd,
+            is_partly_read: meta.is_dir() && is_midway(pid, *fd, fdinfo),
+            link: link.to_string_lossy().into_owned(),
+            mount: number(fdinfo, "mnt_id").unwrap_or(0),
+            file: (meta.dev(), meta.ino()),
+            deleted_bytes: deleted_bytes(meta),
+            storage: Storage::of(path, meta),
+            is_replaced: meta.nlink() == 0 && is_on_read_only_mount(path),
+            device: device(meta),
+            is_semaphore: number(fdinfo, SEMAPHORE) == Some(1),
+            socket: socket.facts,
+            flags: i32::from_str_radix(Fields::of(fdinfo).get("flags"), 8).unwrap_or(0),
+            terminal: number(fdinfo, "tty-index"),
+            watched: fdinfo.lines().filter_map(watched).collect(),
+            defer_accept: duplicate.and_then(DeferAcceptListener::of),
+            is_unread_netlink: is_netlink && duplicate.is_some_and(is_readable),
+            is_message_queue: meta.is_file()
+                && statfs(path).is_ok_and(|system| system.f_type == MQUEUE_MAGIC),
+            locks: locks::LockEntry::parse_fdinfo(fdinfo).collect(),
+        }
+    }
+}
+
+fn is_midway(pid: i32, directory_fd: i32, fdinfo: &str) -> bool {
+    matches!(DirectoryPosition::of(pid, directory_fd, fdinfo), Ok(DirectoryPosition::Midway))
+}
+
+fn is_on_read_only_mount(path: &Path) -> bool {
+    statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
+}
+
+/// Duplicates a socket, unless `fd` no longer refers to `inode`. The protocol of a socket that was
+/// just closed is unknown too, and its number may belong to a new connection by now.
 fn duplicate_socket(
     owner: &sockets::FdOwner,
     fd: i32,

@@ -48,24 +48,9 @@ pub(super) fn record(
         let holder = ProcessFd { process: process.id, fd };
         let name = fd.to_string();
         let link = links.link(&name)?;
-        // A link such as `socket:[123]` has an inode number, which a migration changes.
-        let kind_without_inode = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
-        let namespace = namespace(dir, &link);
+        let subject = holder.subject();
+        record_object(subject, dir, &link, into);
 
-        into.record(
-            Row::Descriptors,
-            holder.subject(),
-            Property::Object,
-            kind_without_inode.or(namespace.as_deref()).unwrap_or(&link),
-        );
-
-        // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of
-        // the descriptor's actual flag.
-        let compared_flags = if link.starts_with("/dev/pts/") {
-            PERSISTENT_FLAGS & !libc::O_CLOEXEC
-        } else {
-            PERSISTENT_FLAGS
-        };
         if link == ProcDir::DELETED {
             tmpfiles::record(process, fd, into)?;
         }
@@ -74,15 +59,37 @@ pub(super) fn record(
         let stat = links.stat(&name)?;
         let file = OpenFile { link: &link, stat: &stat, info: &info };
         let (property, value) = file.position(process, fd)?;
-        into.record(Row::Descriptors, holder.subject(), property, value);
-        file.record_inodes(container, holder.subject(), into);
+        into.record(Row::Descriptors, subject, property, value);
+        file.record_inodes(container, subject, into);
+        let flags = record_fdinfo(subject, &info, compared_flags(&link), into);
+
         // An `O_PATH` descriptor only names its object, whose state can't be read through it.
-        if record_fdinfo(holder.subject(), &info, compared_flags, into) & libc::O_PATH == 0 {
+        if flags & libc::O_PATH == 0 {
             objects.extend(OpenObject::of(holder, &link, &info, stat));
         }
     }
 
     Ok(objects)
+}
+
+/// Records what a descriptor refers to, given the target of its symlink in `/proc/PID/fd`.
+fn record_object(subject: FactSubject, dir: &ProcDir, link: &str, into: &mut Snapshot) {
+    // A link such as `socket:[123]` has an inode number, which a migration changes.
+    let kind_without_inode = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
+    let namespace = namespace(dir, link);
+    let object = kind_without_inode.or(namespace.as_deref()).unwrap_or(link);
+    into.record(Row::Descriptors, subject, Property::Object, object);
+}
+
+/// Returns the open(2) flags that a migration must preserve for a descriptor with this symlink.
+fn compared_flags(link: &str) -> i32 {
+    // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of the
+    // descriptor's actual flag.
+    if link.starts_with("/dev/pts/") {
+        PERSISTENT_FLAGS & !libc::O_CLOEXEC
+    } else {
+        PERSISTENT_FLAGS
+    }
 }
 
 /// What `/proc` shows of a descriptor.

@@ -44,20 +44,20 @@ struct Mapping {
 pub(super) fn record(
     container: &Container,
     process: Process,
-    files: &FileNameCache,
+    shared_cache: &FileNameCache,
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let dir = ProcDir::of(process.pid)?;
-    // `vmas::list` is the fast way. If it fails, parse `smaps`, whose cache keys are only valid
-    // within this process.
+    // `vmas::list` is the fast way, and identifies a file alike in all processes. `smaps`
+    // identifies it by the mapping's address, so those names can't go into the shared cache.
     let private_cache = FileNameCache::default();
-    let (listed, files) = match vmas::list(process.pid) {
-        Ok(listed) => (listed, files),
+    let (listed, cache) = match vmas::list(process.pid) {
+        Ok(listed) => (listed, shared_cache),
         Err(_no_shortcut) => (parse(&dir.read("smaps")?), &private_cache),
     };
-    let named_mappings = files.name(&listed, &dir)?;
+    let named_mappings = cache.name_mappings(&listed, &dir)?;
 
-    for inode in files.inodes(&listed, container) {
+    for inode in cache.compared_inodes(&listed, container) {
         into.record(
             Row::Inodes,
             FactSubject::Process(process.id),
@@ -66,7 +66,7 @@ pub(super) fn record(
         );
     }
 
-    for mapping in compared(container.side, named_mappings) {
+    for mapping in normalize(container.side, named_mappings) {
         into.record(
             Row::Mappings,
             FactSubject::Process(process.id),
@@ -79,7 +79,7 @@ pub(super) fn record(
 }
 
 impl FileNameCache {
-    fn name(&self, listed: &[vmas::Vma], dir: &ProcDir) -> io::Result<Vec<Mapping>> {
+    fn name_mappings(&self, listed: &[vmas::Vma], dir: &ProcDir) -> io::Result<Vec<Mapping>> {
         let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let compared = bits(COMPARED_FLAGS);
 
@@ -99,7 +99,7 @@ impl FileNameCache {
     }
 
     /// Lists the compared inode numbers among mappings that have been named.
-    fn inodes(&self, listed: &[vmas::Vma], container: &Container) -> BTreeSet<u64> {
+    fn compared_inodes(&self, listed: &[vmas::Vma], container: &Container) -> BTreeSet<u64> {
         let names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let files = listed.iter().filter_map(|vma| names.get(&vma.path));
         files.filter_map(|(name, stat)| container.compared_inode(name, stat)).collect()
@@ -156,7 +156,7 @@ fn bits(flags: &str) -> u64 {
 /// mapping that was ordinary memory on the source may be kernel-created there: a task's original
 /// vDSO becomes ordinary memory on other kernels, and CRIU turns it back into the real vDSO when
 /// the task returns.
-fn compared(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
+fn normalize(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
     all.retain(|mapping| side == Side::Target || !mapping.is_kernel_owned);
     all.dedup_by(|next, last| last.can_merge_with(next).then(|| last.end = next.end).is_some());
     all
@@ -224,7 +224,7 @@ mod tests {
             is_kernel_owned: false,
         });
         let rendered: Vec<_> =
-            compared(Side::Source, all.collect()).iter().map(Mapping::to_string).collect();
+            normalize(Side::Source, all.collect()).iter().map(Mapping::to_string).collect();
         assert_eq!(rendered, ["8K rd a+0", "4K rd a+1000", "8K rd", "4K rd wf"]);
     }
 
@@ -244,7 +244,7 @@ mod tests {
                 file: None,
                 is_kernel_owned,
             });
-            compared(side, all.into()).iter().map(Mapping::to_string).collect::<Vec<_>>()
+            normalize(side, all.into()).iter().map(Mapping::to_string).collect::<Vec<_>>()
         };
         assert_eq!(render(Side::Source, false), render(Side::Target, true));
 
@@ -267,7 +267,7 @@ mod tests {
         let both =
             [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
         let [quick, slow] =
-            both.map(|listed| FileNameCache::default().name(&listed, &dir).unwrap());
+            both.map(|listed| FileNameCache::default().name_mappings(&listed, &dir).unwrap());
         let code = format!("rd ex {}+", base_name(&dir.mapped("exe").unwrap().0));
         shell.wait().unwrap();
         assert_eq!(quick, slow);

@@ -146,43 +146,36 @@ pub(super) fn record(
         ObjectKind::Socket => sockets::record(object, &fd, context, into)?,
         // Skip the stdio pipes, which the shim drains and fills.
         ObjectKind::Pipe if context.stdio.contains(&Some(stat.st_ino)) => {}
-        ObjectKind::Pipe => {
-            into.record(
-                Row::Queues,
-                subject,
-                Property::PipeCapacity,
-                fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?,
-            );
-            into.record(Row::Queues, subject, Property::UnreadBytes, ioctl_fionread(&fd)?);
-            let has_hangup =
-                events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
-
-            into.record(
-                Row::Queues,
-                subject,
-                Property::PipeInput,
-                if has_hangup { "ended" } else { PIPE_IS_OPEN },
-            );
-        }
+        ObjectKind::Pipe => record_pipe(subject, &fd, into)?,
         ObjectKind::Timer { is_absolute } => {
-            timers::record(&fd, is_absolute, (subject, container.side), into)?
+            timers::record(&fd, is_absolute, subject, container.side, into)?
         }
         ObjectKind::Terminal => record_terminal(subject, &fd, into),
         ObjectKind::Deleted => {
             into.record(Row::Descriptors, subject, Property::Size, stat.st_size);
             // Only a memfd has seals.
-            into.record(
-                Row::Descriptors,
-                subject,
-                Property::Seals,
-                fcntl_get_seals(&fd).map_or(0, |set| set.bits()),
-            );
+            let seals = fcntl_get_seals(&fd).map_or(0, |set| set.bits());
+            into.record(Row::Descriptors, subject, Property::Seals, seals);
         }
-        ObjectKind::Inotify if ioctl_fionread(&fd)? > 0 => {
-            into.record(Row::UnreadEvents, subject, Property::UnreadEvent, "unread")
+        ObjectKind::Inotify => {
+            if ioctl_fionread(&fd)? > 0 {
+                into.record(Row::UnreadEvents, subject, Property::UnreadEvent, "unread");
+            }
         }
-        ObjectKind::Inotify => {}
     }
+
+    Ok(())
+}
+
+/// Records a pipe's capacity, its unread bytes, and whether it reports a hangup.
+fn record_pipe(subject: FactSubject, pipe: &OwnedFd, into: &mut Snapshot) -> io::Result<()> {
+    let capacity = fcntl(pipe, FcntlArg::F_GETPIPE_SZ)?;
+    into.record(Row::Queues, subject, Property::PipeCapacity, capacity);
+    into.record(Row::Queues, subject, Property::UnreadBytes, ioctl_fionread(pipe)?);
+
+    let has_hangup = events(pipe.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
+    let input = if has_hangup { "ended" } else { PIPE_IS_OPEN };
+    into.record(Row::Queues, subject, Property::PipeInput, input);
 
     Ok(())
 }

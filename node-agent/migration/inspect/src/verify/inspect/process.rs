@@ -49,7 +49,9 @@ pub(super) fn record(
     let subject = FactSubject::Process(process.id);
     into.record(Row::Directories, subject, Property::WorkingDirectory, dir.link("cwd")?);
     into.record(Row::Directories, subject, Property::RootDirectory, dir.link("root")?);
-    into.record(Row::Names, subject, Property::Program, dir.mapped("exe")?.0);
+    let (program, _) = dir.mapped("exe")?;
+    into.record(Row::Names, subject, Property::Program, program);
+
     for (file, property) in [
         ("oom_score_adj", Property::Kernel("oom_score_adj")),
         ("personality", Property::Personality),
@@ -58,13 +60,14 @@ pub(super) fn record(
     }
 
     // The file doesn't exist on kernels without core dump support.
-    if let Some(filter) =
-        dir.read("coredump_filter").ok().filter(|filter| filter.trim() != DEFAULT_COREDUMP_FILTER)
+    if let Ok(filter) = dir.read("coredump_filter")
+        && filter.trim() != DEFAULT_COREDUMP_FILTER
     {
         into.record(Row::Tuning, subject, Property::CoredumpFilter, filter.trim());
     }
 
     for (resource, name) in (0..).zip(LIMITS) {
+        // Without a new limit, this only reads the current one.
         let [soft, hard] = sched::limit(process.pid, resource, None)?;
         into.record(Row::Limits, subject, Property::Kernel(name), format_args!("{soft} {hard}"));
     }
@@ -124,8 +127,8 @@ fn record_children(
 
     into.record(Row::Processes, subject, Property::ChildCount, children.len());
     for child in children {
-        // A child that isn't among the container's living processes may be a zombie.
-        if container.id_of(child) == 0 {
+        let is_in_cgroup = container.id_of(child) != 0;
+        if !is_in_cgroup {
             record_exit_status(subject, &ProcDir::of(child)?, into)?;
         }
     }

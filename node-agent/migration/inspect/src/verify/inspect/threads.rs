@@ -56,19 +56,20 @@ pub(super) fn record(
 ) -> io::Result<()> {
     let all_cpus = sched_getaffinity(None)?;
     for tid in dir.subdir("task")?.numeric_entries()? {
-        let dir = ProcDir::of(tid)?;
-        let text = dir.read("status")?;
+        let thread_dir = ProcDir::of(tid)?;
+        let text = thread_dir.read("status")?;
         let status = Fields::of(&text);
         if tid == process.pid {
-            record_process(container, FactSubject::Process(process.id), &status, into)?;
-            record_dumpable(container, FactSubject::Process(process.id), (&dir, &status), into)?;
+            let subject = FactSubject::Process(process.id);
+            record_process(container, subject, &status, into)?;
+            record_dumpable(container, subject, &thread_dir, &status, into)?;
         }
 
         let subject = FactSubject::Thread(process.id, status.innermost("NSpid"));
         record_status(container, subject, &status, into)?;
         // In a call such as ppoll(2), `SigBlk` shows a temporary mask, so the source omits it. The
         // target records everything, because the comparison ignores extra facts.
-        if container.side == Side::Target || !is_in_sigmask_syscall(&dir)? {
+        if container.side == Side::Target || !is_in_sigmask_syscall(&thread_dir)? {
             into.record(Row::Signals, subject, Property::Kernel("SigBlk"), status.get("SigBlk"));
         }
 
@@ -79,7 +80,7 @@ pub(super) fn record(
             into.record(Row::Tuning, subject, Property::CpuAffinity, join_values(members(&cpus)));
         }
 
-        record_scheduling(tid, subject, &dir, into)?;
+        record_scheduling(tid, subject, &thread_dir, into)?;
     }
 
     Ok(())
@@ -96,13 +97,10 @@ fn record_process(
         into.record(row, subject, Property::Kernel(name), status.get(name));
     }
 
-    into.record(
-        Row::Processes,
-        subject,
-        Property::Parent,
-        container.id_of(status.innermost("PPid").cast_signed()),
-    );
-
+    // `PPid` is a host PID. The `NS` fields list an ID for each PID namespace, the container's
+    // last.
+    let parent = container.id_of(status.innermost("PPid").cast_signed());
+    into.record(Row::Processes, subject, Property::Parent, parent);
     into.record(Row::Processes, subject, Property::ProcessGroup, status.innermost("NSpgid"));
     into.record(Row::Processes, subject, Property::Session, status.innermost("NSsid"));
     record_pending_signals(subject, status.bits("ShdPnd")?, into);
@@ -115,7 +113,8 @@ fn record_process(
 fn record_dumpable(
     container: &Container,
     subject: FactSubject,
-    (dir, status): (&ProcDir, &Fields<'_>),
+    dir: &ProcDir,
+    status: &Fields<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let effective = status.get("Uid").split('\t').nth(1).and_then(|id| id.parse().ok());
@@ -150,7 +149,7 @@ fn record_status(
             Row::Credentials,
             subject,
             Property::Kernel(name),
-            inside(status.get(name), map),
+            ids_in_container(status.get(name), map),
         );
     }
 
@@ -158,7 +157,7 @@ fn record_status(
     Ok(())
 }
 
-fn inside(ids: &str, map: &IdMap) -> String {
+fn ids_in_container(ids: &str, map: &IdMap) -> String {
     join_values(
         ids.split_ascii_whitespace().filter_map(|id| id.parse().ok()).map(|id| map.inside(id)),
     )

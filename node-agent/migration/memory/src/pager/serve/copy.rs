@@ -46,8 +46,8 @@ impl FaultServer<'_> {
         Ok(FillOutcome::Filled)
     }
 
-    /// Copies a range of pages from the page store into a restored process, stopping at the first
-    /// page that the kernel rejects.
+    /// Copies a range of pages from the page store into the address space `self.clients[at]`,
+    /// stopping at the first page that the kernel rejects.
     pub(super) fn copy(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
         let client = &mut self.clients[at];
         let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default().min(self.buffer.len());
@@ -55,24 +55,26 @@ impl FaultServer<'_> {
         self.store.read(extent.offset, buffer).map_err(ServeError::Store)?;
 
         let end = extent.span.start + bytes as u64;
-        let mut start = extent.span.start;
+        let mut next = extent.span.start;
         let mut outcome = FillOutcome::Filled;
-        while start < end && outcome == FillOutcome::Filled {
-            let copied_bytes = usize::try_from(start - extent.span.start).unwrap_or_default();
-            let (done, result) = match client.uffd.copy(start, &buffer[copied_bytes..]) {
-                Ok(()) => (end - start, FillOutcome::Filled),
+        while next < end {
+            let offset = usize::try_from(next - extent.span.start).unwrap_or_default();
+            let filled_bytes = match client.uffd.copy(next, &buffer[offset..]) {
+                Ok(()) => end - next,
                 // Partial copy. The next attempt returns the error that stopped it.
-                Err(FillError { done, .. }) if done > 0 => (done, FillOutcome::Filled),
+                Err(FillError { done, .. }) if done > 0 => done,
                 // The page is present already, so skip it.
-                Err(FillError { cause: Errno::EXIST, .. }) => (PAGE_BYTES, FillOutcome::Filled),
-                Err(FillError { cause, .. }) => (0, classify(cause)),
+                Err(FillError { cause: Errno::EXIST, .. }) => PAGE_BYTES,
+                Err(FillError { cause, .. }) => {
+                    outcome = classify(cause);
+                    break;
+                }
             };
-            start += done;
-            self.stats.pages += done / PAGE_BYTES;
-            outcome = result;
+            next += filled_bytes;
+            self.stats.pages += filled_bytes / PAGE_BYTES;
         }
 
-        let filled = Span { start: extent.span.start, end: start };
+        let filled = Span { start: extent.span.start, end: next };
         client.space.mark_done(filled);
         // Free the store's copy of the pages, unless a forked process needs them too.
         if !client.shares_store && !filled.is_empty() {
@@ -80,11 +82,11 @@ impl FaultServer<'_> {
             self.store.discard(extent.offset, bytes).map_err(ServeError::Store)?;
         }
 
-        self.check_out_of_memory(outcome)?;
+        self.fail_if_long_out_of_memory(outcome)?;
         Ok(outcome)
     }
 
-    fn check_out_of_memory(&mut self, outcome: FillOutcome) -> Result<(), ServeError> {
+    fn fail_if_long_out_of_memory(&mut self, outcome: FillOutcome) -> Result<(), ServeError> {
         if outcome != FillOutcome::OutOfMemory {
             self.out_of_memory_since = None;
             return Ok(());

@@ -37,10 +37,11 @@ impl FaultServer<'_> {
     /// Polls for and processes userfaultfd events and messages from the container's shim and the
     /// node agent, waiting up to `pause`.
     pub(super) fn poll_events(&mut self, pause: PollTimeout) -> Result<(), ServeError> {
-        // A stuck client's fork event stays unread, so polling for it would never wait. Such a
-        // client is read in every pass instead.
-        let interest =
-            |client: &Client| if client.stuck { PollFlags::empty() } else { PollFlags::IN };
+        // The fork event of a client that is blocked in `fork` stays unread, so polling for it
+        // would never wait. Such a client is read in every pass instead.
+        let interest = |client: &Client| {
+            if client.is_blocked_in_fork { PollFlags::empty() } else { PollFlags::IN }
+        };
         let clients = self.clients.iter();
         let mut fds: Vec<PollFd<'_>> = clients
             .map(|client| PollFd::from_borrowed_fd(client.uffd.as_fd(), interest(client)))
@@ -54,12 +55,14 @@ impl FaultServer<'_> {
         };
 
         let client_count = self.clients.len();
-        let is_ready = |at: &usize| self.clients[*at].stuck || !fds[*at].revents().is_empty();
+        let is_ready =
+            |at: &usize| self.clients[*at].is_blocked_in_fork || !fds[*at].revents().is_empty();
         let ready: Vec<usize> = (0..client_count).filter(is_ready).collect();
         drop(fds);
 
         if ready_count == 0 && pause == PollTimeout::Long {
-            // The pager is idle, so rescan the remaining pages from the start.
+            // The pager is idle, so restart the background fill wherever pages behind it may have
+            // become fillable.
             for client in self.clients.iter_mut().filter(|client| client.is_cursor_stale) {
                 client.cursor = 0;
                 client.is_cursor_stale = false;
@@ -72,7 +75,7 @@ impl FaultServer<'_> {
         }
 
         for at in ready {
-            self.read(at)?;
+            self.read_events(at)?;
         }
         Ok(())
     }
@@ -80,18 +83,18 @@ impl FaultServer<'_> {
     /// Reads the userfaultfd events of one address space. If no file descriptor is free for a
     /// forked child, the event stays unread and the parent blocks, until other processes exit or
     /// are completely filled.
-    fn read(&mut self, at: usize) -> Result<(), ServeError> {
+    fn read_events(&mut self, at: usize) -> Result<(), ServeError> {
         let read = self.clients[at].uffd.read();
-        self.clients[at].stuck = read.as_ref().is_err_and(lacks_descriptor);
+        self.clients[at].is_blocked_in_fork = read.as_ref().is_err_and(lacks_descriptor);
         match read {
             Ok(messages) => {
                 for message in messages {
                     self.handle_event(at, message);
                 }
             }
-            Err(_) if self.clients[at].stuck => {
+            Err(_) if self.clients[at].is_blocked_in_fork => {
                 self.needs_retry = true;
-                self.prune();
+                self.mark_exited_clients();
             }
             Err(cause) => return Err(ServeError::ReadEvents(cause)),
         }
@@ -107,7 +110,9 @@ impl FaultServer<'_> {
             matches!(message, UffdEvent::Remapped { .. } | UffdEvent::Unmapped(_));
 
         match message {
-            UffdEvent::Fault { address } => drop(client.faults.insert(address)),
+            UffdEvent::Fault { address } => {
+                client.faults.insert(address);
+            }
             UffdEvent::Removed(span) => client.space.apply(MappingChange::Removed(span)),
             UffdEvent::Unmapped(span) => client.space.apply(MappingChange::Unmapped(span)),
             UffdEvent::Remapped { from, to, bytes } => {
@@ -127,10 +132,11 @@ impl FaultServer<'_> {
                 self.clients.push(Client {
                     cursor,
                     is_cursor_stale,
-                    ..Client::new(uffd, space, true)
+                    shares_store: true,
+                    ..Client::new(uffd, space)
                 });
                 if self.clients.len() >= self.prune_threshold {
-                    self.prune();
+                    self.mark_exited_clients();
                 }
             }
         }
@@ -138,7 +144,7 @@ impl FaultServer<'_> {
 
     /// Marks the address spaces of exited processes as gone, so that their userfaultfds get closed.
     /// The kernel sends no userfaultfd event when a process exits.
-    fn prune(&mut self) {
+    fn mark_exited_clients(&mut self) {
         for client in self.clients.iter_mut() {
             client.gone = client.gone || client.uffd.has_exited();
         }

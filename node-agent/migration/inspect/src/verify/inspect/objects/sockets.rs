@@ -112,7 +112,8 @@ fn record_unix(
 
     // Poll as well, because an empty datagram has no bytes to count.
     record_events(socket, &[INPUT], subject, into)?;
-    if socket.kind != libc::SOCK_STREAM && into.value(Row::Queues, subject, INPUT.1).is_some() {
+    let has_input = into.value(Row::Queues, subject, Property::PendingInput).is_some();
+    if has_input && socket.kind != libc::SOCK_STREAM {
         let holder = KernelThread::get(context.container.pid_of(subject)?)?;
         let count = holder.unread_datagrams(object.holder.fd)?;
         into.record(Row::Queues, subject, Property::UnreadDatagrams, count);
@@ -133,17 +134,17 @@ fn record_tcp(
     let (local, peer) = addresses(socket);
     let is_within_same_task =
         local.zip(peer).is_some_and(|(local, peer)| is_within_task(local, peer));
-    // The first byte of `struct tcp_info` is the connection's state.
-    match info[0] {
-        _ if socket.listens => {
-            record_addresses((local, None), subject, into);
-            into.record(
-                Row::Sockets,
-                subject,
-                Property::Backlog,
-                u32::from_ne_bytes(info.as_chunks().0[BACKLOG_WORD]),
-            );
-        }
+
+    if socket.listens {
+        let (words, _) = info.as_chunks::<4>();
+        let backlog = u32::from_ne_bytes(words[BACKLOG_WORD]);
+        record_addresses((local, None), subject, into);
+        into.record(Row::Sockets, subject, Property::Backlog, backlog);
+        return Ok(());
+    }
+
+    let [tcp_state, ..] = info;
+    match tcp_state {
         // On a connection within the task, data may keep flowing while the processes are frozen.
         ESTABLISHED if is_within_same_task => {
             record_addresses((local, peer), subject, into);
@@ -163,7 +164,7 @@ fn record_tcp(
             record_unread(socket, subject, into)?;
         }
         // The kernel keeps advancing a connection that is opening or closing, so the source records
-        // nothing about it.
+        // nothing about it. The target may, because the comparison ignores extra facts.
         _ if side == Side::Target => record_addresses((local, peer), subject, into),
         _ => {}
     }
