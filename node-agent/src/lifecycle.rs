@@ -25,6 +25,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 pub(crate) use bundle::CPU_PERIOD_US;
 pub(crate) use check::check;
+pub(crate) use completion::{needs_output_sync, sync_output};
 use dray_model::ids::InstanceId;
 pub(crate) use lease::{renew, wait_for_lease};
 pub(crate) use multi_container::{observe_containers, watch_sidecar, watch_sidecars};

@@ -289,6 +289,12 @@ async fn probe_container(
             return Ok(());
         }
 
+        // A task's exit is reported only after its writes are synced. A probe that fails meanwhile
+        // would turn its success into a failure.
+        if result.is_err() && has_main_exited(machine, &member.instance) {
+            return Ok(());
+        }
+
         let before = results.clone();
         results.record(next.kind, &next.probe, result, unix_ms());
         next.at = started_at + results.next_interval(next.kind, &next.probe, unix_ms());
@@ -298,6 +304,10 @@ async fn probe_container(
     }
 
     Ok(())
+}
+
+fn has_main_exited(machine: &Machine, id: &InstanceId) -> bool {
+    matches!(machine.last_state(id), Ok(Some(state)) if state.exit.is_some())
 }
 
 /// Schedules the first run of a container's readiness and liveness probes, if it has them.

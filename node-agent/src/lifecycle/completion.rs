@@ -1,27 +1,70 @@
-//! Records that a sidecar is complete, so that it never runs again in its task instance.
+//! Records that a task or a sidecar is complete, once its writes are on disk. Neither then runs
+//! again in its task instance.
 //!
-//! Completion follows from the exit that the sidecar's shim holds, not from the moment at which the
-//! agent learns of it. So a watcher, a start that waits for the sidecar, and the task's next start
-//! all come to the same result.
+//! Completion follows from the exit that the container's shim holds, not from the moment at which
+//! the agent learns of it. So a watcher, a restarted agent, a start that waits for the sidecar, and
+//! the task's next start all come to the same result.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::slice;
 
-use anyhow::Result;
-use dray_agent_core::multi_container::{ExitedContainer, completes};
+use anyhow::{Context as _, Result};
+use dray_agent_core::multi_container::{ExitCause, ExitedContainer, completes};
 use dray_linux::error::OsContext as _;
 use dray_migration::files::sync;
+use dray_model::DesiredState;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Container;
+use dray_model::task::Exit;
 
-use super::{Lifecycle, model_exit};
-use crate::files::write_json;
-use crate::instance::{InstanceContainer, live, volumes};
+use super::{Lifecycle, exit_info, model_exit};
+use crate::files::{write_json, write_json_durably};
+use crate::instance::{InstanceContainer, exit_cause, live, record_exit_cause, volumes};
 use crate::machine::Machine;
 use crate::probe::load_health;
 
 /// File in a sidecar's run directory that exists once the agent has begun to stop the sidecar.
 const STOPPED_FILE: &str = "stopped.json";
+
+/// File in the main container's directory that exists once the exited task's writes are on disk.
+const SYNCED_FILE: &str = "synced.json";
+
+/// Whether this exit of a task's main container must wait for [`sync_output`] before it is
+/// reported. `task` is `None` if the assignment lacks it, as it may after a power loss.
+pub(crate) fn needs_output_sync(
+    machine: &Machine,
+    id: &InstanceId,
+    task: Option<&TaskAssignment>,
+    exit: &Exit,
+) -> bool {
+    exit.success()
+        && task.is_none_or(completes_with_output)
+        && exit_cause(machine, id).is_none()
+        && !synced_files(machine, id).iter().any(|file| file.exists())
+}
+
+/// Syncs the writes of a task that has exited with code 0. If they may be lost, records a failure
+/// as the cause of the task's exit instead. Fails only if neither can be recorded.
+pub(crate) async fn sync_output(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: Option<&TaskAssignment>,
+) -> Result<()> {
+    let containers = task.map(|task| task.template.containers.clone()).unwrap_or_default();
+    let main_name = task.map_or("main", |task| task.template.container().name.as_str()).to_owned();
+    let instance = id.clone();
+
+    let sync_or_fail = move |machine: &Machine| {
+        let Err(error) = sync_and_record(machine, &instance, &containers) else { return Ok(()) };
+
+        let (exit, _) = exit_info(None);
+        let reason = format!("exited with code 0, but its writes may be lost: {error:#}");
+        let cause = ExitCause { container: main_name, exit, reason: Some(reason) };
+        record_exit_cause(machine, &instance, &cause)
+    };
+    lifecycle.run_tracked(id, sync_or_fail).await
+}
 
 /// Records the completion of each sidecar of a task whose exit is not recorded yet.
 pub(super) async fn record_completions(
@@ -67,6 +110,26 @@ pub(super) fn note_stop(machine: &Machine, member: &InstanceContainer) {
     }
 }
 
+/// Whether an exit with code 0 completes the task, and the task may have written files that outlive
+/// it. The volumes of a task that is told to stop are synced when they are unmounted.
+fn completes_with_output(task: &TaskAssignment) -> bool {
+    let template = &task.template;
+    let mut host_paths = template.containers.iter().flat_map(|one| &one.host_paths);
+    let has_output = !task.volumes.is_empty() || host_paths.any(|host| !host.read_only);
+    let is_wanted = task.desired == DesiredState::Run && !task.finished;
+
+    has_output && is_wanted && !template.restart.mode.restarts(false)
+}
+
+fn sync_and_record(machine: &Machine, id: &InstanceId, containers: &[Container]) -> Result<()> {
+    // The shim's record of the exit can survive a power loss that the task's writes haven't.
+    live(machine, id).context("the node may have rebooted")?;
+    sync_writes(machine, id, containers)?;
+
+    let [durable, spare] = synced_files(machine, id);
+    write_json_durably(&durable, &true).or_else(|_| write_json(&spare, &true))
+}
+
 /// Does the blocking part of [`record_if_complete`]. Returns whether the task continues without the
 /// sidecar.
 fn record_completion(
@@ -96,7 +159,7 @@ fn record_completion(
 
     // The sidecar's writes must reach the disk before the record does. If they can't, the sidecar
     // runs again with the whole task.
-    let synced = sync_writes(machine, &member.instance, spec);
+    let synced = sync_writes(machine, &member.instance, slice::from_ref(spec));
     if let Err(error) = &synced {
         tracing::warn!(instance = %member, "failed to sync the sidecar's writes: {error:#}");
     }
@@ -106,19 +169,31 @@ fn record_completion(
     Ok(true)
 }
 
-/// Syncs the task's volumes and the sidecar's writable host paths. A volume that a snapshot has
-/// frozen is clean, and syncfs(2) doesn't wait for its thaw.
-fn sync_writes(machine: &Machine, id: &InstanceId, sidecar: &Container) -> Result<()> {
+/// Syncs the task's volumes and the writable host paths of `containers`. A volume that a snapshot
+/// has frozen is clean, and syncfs(2) doesn't wait for its thaw.
+fn sync_writes(machine: &Machine, id: &InstanceId, containers: &[Container]) -> Result<()> {
     let volumes = volumes(machine, id)?.into_values().filter(|volume| volume.is_mounted());
-    let host_paths = sidecar.host_paths.iter().filter(|host| !host.read_only);
+    let host_paths =
+        containers.iter().flat_map(|one| &one.host_paths).filter(|host| !host.read_only);
     let dirs = volumes
         .map(|volume| volume.mount_point())
         .chain(host_paths.map(|host| PathBuf::from(&host.path)));
 
-    for dir in dirs {
+    for dir in dirs.filter(|dir| !is_special_file(dir)) {
         sync(&dir).path_context("sync", &dir)?;
     }
     Ok(())
+}
+
+/// Whether `path` is a socket, a FIFO or a device. Opening one to sync it could fail or block.
+fn is_special_file(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| !found.is_dir() && !found.is_file())
+}
+
+/// Paths of [`SYNCED_FILE`]: on disk, and a fallback in the run directory for when the disk is
+/// full.
+fn synced_files(machine: &Machine, id: &InstanceId) -> [PathBuf; 2] {
+    [machine.instance_dir(id), machine.instance_run_dir(id)].map(|dir| dir.join(SYNCED_FILE))
 }
 
 fn stopped_file(machine: &Machine, member: &InstanceContainer) -> PathBuf {

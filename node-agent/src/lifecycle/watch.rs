@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{broadcast, oneshot};
 
 use super::Lifecycle;
+use super::completion::{needs_output_sync, sync_output};
 use super::run::{ContainerRun, ExitInfo};
 use crate::instance::{InstanceContainer, exit_cause, runtime_id};
 use crate::machine::Machine;
@@ -56,6 +57,7 @@ pub(crate) fn watch_after(
         }
 
         run.main_exited(&ended.0);
+        let ended = sync_if_complete(&lifecycle, &id, ended);
         let (exit, reason) = task_exit(&lifecycle.machine, &id, ended);
         let stable = stable(&lifecycle, &id);
         Handle::current().block_on(
@@ -201,6 +203,21 @@ pub(crate) fn lost_exit() -> Exit {
 /// The exit that a container's shim has recorded, or [`lost_exit`] if it has recorded none.
 pub(crate) fn exit_info(exit: Option<ShimExit>) -> ExitInfo {
     exit.map_or((lost_exit(), None), |exit| (model_exit(&exit), exit.error))
+}
+
+/// Syncs a task's writes if the exit of its main container completes it. Returns that exit, or a
+/// failure if the outcome of the sync can't be recorded.
+fn sync_if_complete(lifecycle: &Lifecycle, id: &InstanceId, main: ExitInfo) -> ExitInfo {
+    // Nothing is reported about a task that is no longer assigned.
+    let Ok(task) = lifecycle.node.task(id) else { return main };
+    if !needs_output_sync(&lifecycle.machine, id, Some(&task), &main.0) {
+        return main;
+    }
+
+    match Handle::current().block_on(sync_output(lifecycle, id, Some(&task))) {
+        Ok(()) => main,
+        Err(error) => (lost_exit(), Some(format!("failed to sync the task's writes: {error:#}"))),
+    }
 }
 
 /// A task's exit status: that of the container recorded as the cause, or else that of the main

@@ -1,8 +1,9 @@
 //! Adopts the containers left by a previous agent process.
 //!
-//! Adoption only inspects containers, with two exceptions: it kills sidecars that outlived their
-//! main container, and freezes those that an interrupted pause missed. Half-created instances count
-//! as failed, and are removed or recreated once a leader has sent an assignment.
+//! Adoption only inspects containers, with three exceptions: it kills sidecars that outlived their
+//! main container, freezes those that an interrupted pause missed, and syncs the writes of tasks
+//! that have completed. Half-created instances count as failed, and are removed or recreated once a
+//! leader has sent an assignment.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use anyhow::{Context as _, Result, anyhow};
 use dray_agent_core::observed::LocalMigration;
 use dray_agent_core::{Instance, InstanceStage, ObservedState, PauseState};
 use dray_host::clock::unix_ms;
-use dray_model::assignment::Assignment;
+use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
 use dray_runtime::{Adopted, Container, ContainerPhase, RestoreHook, ShimState};
@@ -24,7 +25,8 @@ use crate::instance::{
     active_containers, close_volumes_except, exit_cause, find, instance_of, runtime_id,
 };
 use crate::lifecycle::{
-    exit_info, kill_sidecars, observe_containers, recover_pause, watch, watch_sidecars,
+    exit_info, kill_sidecars, needs_output_sync, observe_containers, recover_pause, sync_output,
+    watch, watch_sidecars,
 };
 use crate::machine::Machine;
 use crate::probe::task_health;
@@ -107,6 +109,11 @@ pub(crate) async fn inspect(
         }
     }
 
+    let task = assignment.task(id);
+    if instance.last_exit.is_some_and(|exit| needs_output_sync(machine, id, task, &exit)) {
+        instance = inspect_again_after_sync(context, id, task.cloned());
+    }
+
     observe_containers(machine, id, &mut instance);
     tracing::info!(instance = %id, stage = ?instance.stage, "adopted");
     instance
@@ -153,6 +160,25 @@ fn inspect_again_later(context: &ActionContext, id: &InstanceId) -> Instance {
         tokio::time::sleep(REINSPECT_DELAY).await;
         // Ignore the result: the node actor inspects the instance itself.
         let _ = find(&lifecycle.machine, &id).await;
+        lifecycle.node.send(NodeMessage::ShimResolved(id)).await;
+    });
+    Instance::new(InstanceStage::Unresponsive, unix_ms())
+}
+
+/// Marks a completed task's state as unknown until its writes are synced. That can take too long
+/// for the node actor to wait.
+fn inspect_again_after_sync(
+    context: &ActionContext,
+    id: &InstanceId,
+    task: Option<TaskAssignment>,
+) -> Instance {
+    let lifecycle = context.lifecycle.clone();
+    let id = id.clone();
+    tokio::spawn(async move {
+        if let Err(error) = sync_output(&lifecycle, &id, task.as_ref()).await {
+            tracing::warn!(instance = %id, "failed to sync the task's writes; retrying: {error:#}");
+            tokio::time::sleep(REINSPECT_DELAY).await;
+        }
         lifecycle.node.send(NodeMessage::ShimResolved(id)).await;
     });
     Instance::new(InstanceStage::Unresponsive, unix_ms())

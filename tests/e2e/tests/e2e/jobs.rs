@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster, with_machines};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 
@@ -96,6 +96,30 @@ fn migrated_job_keeps_its_progress() -> Result<()> {
         let task = cluster.task("count-0")?;
         ensure!((task.node.as_str(), task.restarts) == (target.as_str(), 0), "{task:?}");
         delete(cluster, "count")
+    })
+}
+
+/// The first run writes a file without syncing it, and the second prints it.
+#[test]
+#[ignore = "reboots a machine"]
+fn campaign_completed_job_keeps_its_output_after_a_power_loss() -> Result<()> {
+    with_machines("job-output", |cluster| {
+        cluster.import("busybox")?;
+        let volumes = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        image:";
+        let script = "cat /data/output; echo survived > /data/output";
+        cluster.apply(&job("report", 1, script).replace("image:", volumes))?;
+        cluster.wait_for_output(&["get", "workload", "report"], "job,succeeded")?;
+
+        let node = cluster.task("report-0")?.node;
+        cluster.cut_power(&node)?;
+        cluster.restore_power(&node)?;
+
+        wait::until_ok("a second run to start", FAILOVER_TIMEOUT, || {
+            cluster.ctl(&["restart", "report"]).map(drop)
+        })?;
+        cluster.wait_for_output(&["logs", "report-0"], "survived")?;
+
+        delete(cluster, "report")
     })
 }
 
