@@ -35,7 +35,7 @@ pub(crate) use shim::{find, live, runtime_id};
 pub(crate) use trees::{archive_of, disk_bytes, trees, upper_dir, writable_dir, writable_layer};
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
-    LocalVolume, VolumeContents, attach_volume, close_volumes, close_volumes_except, discard,
-    grow_in_use, local_volume, may_warm_up, notices_opens, open_volumes, stored_volumes,
-    sweep_imports, thaw_all, volume_dir, volumes,
+    LocalVolume, VolumeContents, attach_volume, close_volumes, close_volumes_except,
+    complete_imports, discard, grow_in_use, local_volume, may_warm_up, notices_opens, open_volumes,
+    stored_volumes, sweep_imports, thaw_all, volume_dir, volumes,
 };

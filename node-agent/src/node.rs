@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use crate::handle::{IncomingMigration, NodeChannels, NodeHandle, NodeMessage, publish};
-use crate::instance::thaw_all;
+use crate::instance::{complete_imports, thaw_all};
 use crate::lifecycle;
 use crate::machine::{Machine, blocking};
 
@@ -287,6 +287,11 @@ impl NodeActor {
 async fn undo_interrupted_transfers(machine: &Machine, node: &NodeHandle) {
     if let Err(error) = machine.blocking(thaw_all).await {
         tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
+    }
+
+    // This must precede the first session, which reports the volumes on the disk to the leader.
+    if let Err(error) = machine.blocking(complete_imports).await {
+        tracing::error!("failed to complete an interrupted volume import: {error:#}");
     }
 
     if let Err(error) = machine.blocking(|_| Ok(dray_volume::remove_stale_traces()?)).await {

@@ -60,6 +60,11 @@ impl LocalVolume {
         self.dir.join("arriving")
     }
 
+    /// Path of the volume's filesystem image while it is being imported.
+    pub(crate) fn import_image(&self) -> PathBuf {
+        self.dir.join("importing")
+    }
+
     pub(crate) fn mount_point(&self) -> PathBuf {
         self.dir.join("files")
     }
@@ -413,6 +418,31 @@ fn grow_unmounted(local: &LocalVolume, size_bytes: u64, minor: u32) -> Result<()
     grown
 }
 
+/// Completes the imports of which a previous agent process has renamed only some images. An import
+/// syncs and checks all its images before it renames the first.
+pub(crate) fn complete_imports(machine: &Machine) -> Result<()> {
+    complete_imports_in(&machine.config.data_dir.join("volumes"))
+}
+
+fn complete_imports_in(volumes_dir: &Path) -> Result<()> {
+    let mut attempts = BTreeMap::<String, Vec<LocalVolume>>::new();
+    for (_, dir) in entries(volumes_dir)? {
+        let Some(name) = volume_dir(&dir) else { continue };
+        let Some(attempt) = name.import_attempt() else { continue };
+        let local = LocalVolume { dir, provisioning: Provisioning::Thin };
+        attempts.entry(attempt.to_owned()).or_default().push(local);
+    }
+
+    for locals in attempts.values().filter(|locals| locals.iter().any(LocalVolume::exists)) {
+        for local in locals.iter().filter(|local| local.import_image().exists()) {
+            let image = local.import_image();
+            std::fs::rename(&image, local.image()).path_context("rename", &image)?;
+            volume::sync_parent(&image)?;
+        }
+    }
+    Ok(())
+}
+
 /// Removes volume imports that a previous agent process left unfinished. They were never recorded
 /// in the cluster state.
 pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
@@ -507,4 +537,34 @@ pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn completes_only_imports_that_have_renamed_an_image() {
+        let cases = [
+            ("db-0.data.17@i-5", "image", true),
+            ("db-0.wal.17@i-5", "importing", true),
+            // The volume has become a replica, which is being sent again.
+            ("db-0.logs.17@i-5", "arriving", false),
+            // Another attempt of the same request, and another request.
+            ("db-0.wal.18@i-5", "importing", false),
+            ("db-0.wal.17@i-6", "importing", false),
+        ];
+        let volumes_dir = tempfile::tempdir().unwrap();
+        for (name, file, _) in cases {
+            let dir = volumes_dir.path().join(name);
+            std::fs::create_dir(&dir).unwrap();
+            std::fs::write(dir.join(file), "").unwrap();
+        }
+
+        complete_imports_in(volumes_dir.path()).unwrap();
+
+        for (name, _, is_complete) in cases {
+            assert_eq!(volumes_dir.path().join(name).join("image").exists(), is_complete, "{name}");
+        }
+    }
 }

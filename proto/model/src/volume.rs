@@ -139,6 +139,12 @@ impl VolumeDir {
         self.0.contains("@i-")
     }
 
+    /// The creation time and the import's number, which the directories of one attempt of an import
+    /// share. `None` if the directory wasn't created by an import.
+    pub fn import_attempt(&self) -> Option<&str> {
+        self.0.rsplit('.').next().filter(|_| self.is_imported())
+    }
+
     /// Whether the directory was created by the import with this number.
     pub fn is_from_import(&self, number: u64) -> bool {
         *self == self.for_import(number)

@@ -179,8 +179,9 @@ fn keep_one_attempt(
     let _lock = IMPORT_LOCK.lock();
     let is_first_attempt = find_imported(machine, import_number, ids)?.is_empty();
     if is_first_attempt {
+        // If the agent dies between these renames, the next one does the rest (`complete_imports`).
         for local in locals {
-            fs::rename(local.incoming_image(), local.image())
+            fs::rename(local.import_image(), local.image())
                 .context("failed to rename the volume image")?;
         }
         for local in locals {
@@ -255,7 +256,7 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
     Ok(ids)
 }
 
-/// Writes the volume snapshot in an uploaded archive to the volumes' incoming images, and syncs and
+/// Writes the volume snapshot in an uploaded archive to the volumes' import images, and syncs and
 /// checks all of them.
 fn unpack(
     machine: &Machine,
@@ -265,7 +266,7 @@ fn unpack(
 ) -> Result<()> {
     let mut receivers = Vec::new();
     for local in locals {
-        receivers.push(BlockReceiver::open(&local.incoming_image(), max_bytes)?);
+        receivers.push(BlockReceiver::open(&local.import_image(), max_bytes)?);
     }
 
     let apply_round = |index: usize, round: &mut _| {
@@ -278,7 +279,7 @@ fn unpack(
     for (local, mut receiver) in locals.iter().zip(receivers) {
         receiver.finish()?;
         ensure!(
-            is_volume(&local.incoming_image())?,
+            is_volume(&local.import_image())?,
             "the archive does not contain a valid volume filesystem"
         );
     }
