@@ -343,7 +343,7 @@ impl ObservedState {
             InstanceEvent::Froze => instance.enter(InstanceStage::Freezing, now_ms),
             InstanceEvent::Sent { stats } => {
                 instance.merge_stats(&stats);
-                instance.enter(InstanceStage::Frozen, now_ms);
+                instance.enter_unless_exited(InstanceStage::Frozen, now_ms);
             }
             InstanceEvent::SendFailed { message, frozen, stats } => {
                 instance.merge_stats(&stats);

@@ -455,6 +455,19 @@ fn copying() -> (TestNode, Assignment) {
 }
 
 #[test]
+fn exit_just_before_sent_is_not_lost() {
+    let (mut node, prepared) = copying();
+    node.observe("redis-0@1", InstanceEvent::Froze);
+    node.observe("redis-0@1", exit(137));
+    node.observe("redis-0@1", InstanceEvent::Sent { stats: MigrationStats::default() });
+    assert!(matches!(node.milestone(&prepared), Some(Milestone::Failed { .. })));
+
+    node.now_ms = 60_000;
+    let aborted = assignment(&[task(1, DesiredState::Run)], &[]);
+    assert_eq!(node.step(&aborted), [InstanceAction::Start(task(1, DesiredState::Run))]);
+}
+
+#[test]
 fn source_reports_precopy_milestones() {
     let (mut node, prepared) = copying();
     assert_eq!(node.milestone(&prepared), Some(Milestone::PreCopy));
