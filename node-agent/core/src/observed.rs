@@ -460,7 +460,12 @@ fn record_exit(
         // The instance is left alone until its shim responds.
         InstanceStage::Unresponsive => false,
     };
-    if !changes_stage {
+    // In these stages, the worker's event leads to `Exited`, but says nothing about the exit.
+    let is_in_transfer = matches!(
+        instance.stage,
+        InstanceStage::Copying | InstanceStage::Freezing | InstanceStage::Restoring
+    );
+    if !changes_stage && !is_in_transfer {
         return;
     }
 
@@ -472,8 +477,11 @@ fn record_exit(
             reason.unwrap_or_else(|| describe_exit(&exit))
         }
     };
-    instance.fail_migration_and_checkpoint("the container exited".into());
-    instance.enter(InstanceStage::Exited, now_ms);
+
+    if changes_stage {
+        instance.fail_migration_and_checkpoint("the container exited".into());
+        instance.enter(InstanceStage::Exited, now_ms);
+    }
 }
 
 /// Counts the failure of an init container as a short run of the task that has ended.

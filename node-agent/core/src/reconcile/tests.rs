@@ -468,6 +468,20 @@ fn exit_just_before_sent_is_not_lost() {
 }
 
 #[test]
+fn exit_during_transfer_counts_and_is_explained() {
+    for stage in [InstanceStage::Copying, InstanceStage::Freezing, InstanceStage::Restoring] {
+        let id: InstanceId = "redis-0@1".parse().unwrap();
+        let mut node = TestNode::default();
+        node.observed.instances.insert(id.clone(), Instance::new(stage, 0));
+        node.observe("redis-0@1", exit(3));
+
+        let have = &node.observed.instances[&id];
+        assert_eq!((have.stage, have.consecutive_exits), (stage, 1));
+        assert!(have.message.contains("code 3"), "{stage:?}: {}", have.message);
+    }
+}
+
+#[test]
 fn source_reports_precopy_milestones() {
     let (mut node, prepared) = copying();
     assert_eq!(node.milestone(&prepared), Some(Milestone::PreCopy));
