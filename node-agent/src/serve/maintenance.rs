@@ -10,7 +10,8 @@
 //! JOB-ATTEMPT.status   its exit code
 //! ```
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
+use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Stdio;
@@ -115,7 +116,7 @@ fn ensure_started(
 ) -> Result<Option<CommandEnd>> {
     let lock_path = dir.join("lock");
     let lock = File::create(&lock_path).path_context("create", &lock_path)?;
-    if lock.try_lock().is_err() {
+    if !try_lock(&lock).path_context("lock", &lock_path)? {
         return Ok(None);
     }
 
@@ -140,6 +141,15 @@ fn ensure_started(
         // itself was killed.
         Some(_) | None => CommandEnd::Interrupted { output },
     }))
+}
+
+/// Locks `file`. Returns false if another process has the lock.
+fn try_lock(file: &File) -> io::Result<bool> {
+    match file.try_lock() {
+        Ok(()) => Ok(true),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
 }
 
 /// Whether any attempt of `job` has exited with code 0.
@@ -187,6 +197,8 @@ fn describe_output(log: &Path) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::OpenOptionsExt as _;
+
     use super::*;
 
     fn finish(dir: &Path, (job, number): (&str, u64), command: &str) -> Outcome {
@@ -195,6 +207,13 @@ mod tests {
             ensure_started(dir, Attempt { job, number }, command, "node-1").unwrap()
         };
         std::iter::repeat_with(poll).take(3000).flatten().next().unwrap().into()
+    }
+
+    #[test]
+    fn failure_to_lock_is_not_taken_for_a_running_command() {
+        // flock(2) refuses a descriptor that was opened with `O_PATH`.
+        let unlockable = File::options().read(true).custom_flags(libc::O_PATH).open("/").unwrap();
+        assert_eq!(try_lock(&unlockable).unwrap_err().raw_os_error(), Some(libc::EBADF));
     }
 
     #[test]
