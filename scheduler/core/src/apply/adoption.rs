@@ -40,9 +40,10 @@ struct Adoption<'a> {
     new: StateTables,
     /// The nodes' assignments.
     reports: BTreeMap<&'a NodeName, &'a Assignment>,
-    /// The reports that are ahead of the log, newest first.
+    /// The reports that are ahead of the log and aren't ignored, newest first.
     ahead: Vec<(&'a NodeName, &'a Assignment)>,
-    /// The nodes in `ahead`.
+    /// The nodes that are ahead, including those whose reports are ignored. The log's tasks on such
+    /// a node may have run elsewhere since, so they must not start there again.
     ahead_nodes: BTreeSet<&'a NodeName>,
     /// The service IPs of the workloads in `new`.
     service_ips: BTreeSet<Ipv4Addr>,

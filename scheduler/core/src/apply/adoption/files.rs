@@ -14,8 +14,8 @@ use crate::apply::checkpoints::checkpoint_of_file;
 use crate::outcome::Change;
 
 impl<'a> Adoption<'a> {
-    /// Rebuilds the image table. The log says which images the nodes that aren't ahead hold, and
-    /// the assignments say so for the others. An image that no node holds is dropped.
+    /// Rebuilds the image table. The adopted assignments say which images their nodes hold, and
+    /// the log says so for the other nodes. An image that no node holds is dropped.
     pub(super) fn adopt_images(&mut self) {
         let images = self.merge_images();
         let tags = self.merge_tags();
@@ -48,8 +48,9 @@ impl<'a> Adoption<'a> {
             self.old.images().values().map(|record| (record.pinned(), record.clone())).collect();
         // A node that is ahead may hold more than its assignment lists, but reports those images
         // when it connects.
+        let adopted_nodes = self.adopted_nodes();
         for record in images.values_mut() {
-            record.holders.retain(|node| !self.ahead_nodes.contains(node));
+            record.holders.retain(|node| !adopted_nodes.contains(node));
         }
 
         for (node, report) in self.ahead.iter().rev() {
@@ -74,6 +75,11 @@ impl<'a> Adoption<'a> {
         }
 
         images
+    }
+
+    /// Returns the nodes whose assignments replace what the log says about their files.
+    fn adopted_nodes(&self) -> BTreeSet<&'a NodeName> {
+        self.ahead.iter().map(|(node, _)| *node).collect()
     }
 
     /// Returns the digest that each tag points to. The newest report decides, or else the log.
@@ -106,13 +112,15 @@ impl<'a> Adoption<'a> {
             }
         }
 
+        let adopted_nodes = self.adopted_nodes();
         for logged in self.old.checkpoints().values().filter(|logged| !kept.contains(&logged.name))
         {
             let is_gone = match logged.phase {
+                // The task of an ignored node is stopped, which ends its checkpoint too.
                 CheckpointPhase::Taking => self.ahead_nodes.contains(&logged.node),
                 CheckpointPhase::Ready => {
                     !logged.holders.is_empty()
-                        && logged.holders.iter().all(|node| self.ahead_nodes.contains(node))
+                        && logged.holders.iter().all(|node| adopted_nodes.contains(node))
                 }
                 CheckpointPhase::Failed => false,
             };

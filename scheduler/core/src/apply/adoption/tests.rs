@@ -3,15 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use dray_model::assignment::{Assignment, TaskReport, VolumeAction};
-use dray_model::ids::Epoch;
+use dray_model::assignment::{
+    Assignment, CheckpointEvent, CheckpointReport, TaskReport, VolumeAction,
+};
+use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
+use dray_model::ids::{CheckpointName, Epoch};
 use dray_model::secret::{PutMode, SealedValue, SecretId, SecretKind};
 use dray_model::volume::StoredVolume;
 use dray_model::{ClusterId, DesiredState, NodeName, TaskPhase};
 use serde_json::{Value, json};
 
 use crate::apply::plan_record_held_node;
-use crate::command::{ImportedImage, NodeReport, Op};
+use crate::command::{CheckpointRequest, ImportedImage, NodeReport, Op};
 use crate::outcome::Reply;
 use crate::plan::{PlannerConfig, plan};
 use crate::refusal::Refusal;
@@ -274,6 +277,41 @@ fn implausible_claims_are_not_adopted() {
         resume(&mut restored, reports).unwrap();
         assert!(restored.tasks().is_empty() && restored.workloads().is_empty(), "lie {number}");
     }
+}
+
+#[test]
+fn ignored_node_loses_its_tasks_but_not_its_files() {
+    let mut live = start();
+    submit(&mut live, Op::Cordon { node: node(2) });
+    apply(&mut live, "web", 1, json!({}));
+
+    let name: CheckpointName = "mine".parse().unwrap();
+    let request = CheckpointRequest {
+        task: "web-0".parse().unwrap(),
+        name: Some(name.clone()),
+        leave_running: true,
+        base: None,
+        origin: CheckpointOrigin::User,
+    };
+    run(&mut live, Op::CreateCheckpoint(request)).unwrap();
+    let file = CheckpointFile { digest: "sha256:b".into(), size_bytes: 1, at_ms: 1 };
+    let event = CheckpointEvent::Taken { file, stats: CheckpointStats::default() };
+    let checkpoints = vec![CheckpointReport { checkpoint: name.clone(), event }];
+    let empty = NodeReport::empty(node(1), live.session(&node(1)).unwrap());
+    submit(&mut live, Op::Report(NodeReport { checkpoints, ..empty }));
+
+    let mut backup = live.clone();
+    submit(&mut live, Op::TakeSnapshot);
+    let mut reports = reports(&live);
+    let settings = reports.get_mut(&node(1)).unwrap().assignment.node.as_mut().unwrap();
+    settings.overlay_ip = [192, 0, 2, 1].into();
+    reports.get_mut(&node(2)).unwrap().assignment.checkpoints.clear();
+    let differences = resume(&mut backup, reports).unwrap();
+
+    assert!(differences.contains("node/node-1: ignored"), "{differences}");
+    assert!(backup.tasks().is_empty());
+    assert!(backup.images().get("app:1").unwrap().holders.contains(&node(1)));
+    assert!(backup.checkpoint(&name).unwrap().holders.contains(&node(1)));
 }
 
 #[test]
