@@ -31,6 +31,9 @@ use crate::api::WriteOptions;
 use crate::api::error::{check_violations, refusal_status};
 use crate::api::kind::{RECHECK_INTERVAL, if_match};
 
+/// An etag that no object has. Only a missing object passes a condition on it.
+const ABSENT_ETAG: &str = "absent";
+
 /// A workload's name and the names of the volumes it mounts.
 type Mounts<'a> = (WorkloadName, Vec<&'a str>);
 
@@ -47,6 +50,8 @@ pub(super) struct VolumePlan {
 #[derive(Debug, PartialEq)]
 struct VolumeHandover {
     from: VolumeId,
+    /// Tells the volume from another one that gets its name. Unlike its etag, a move keeps this.
+    lineage: String,
     to: VolumeId,
     /// The node to move the volume to, so that all volumes of the task that receives it are on one
     /// node.
@@ -118,6 +123,25 @@ impl VolumePlan {
             objects.push(format!("workload/{}", from.task.workload));
         }
         objects
+    }
+}
+
+impl VolumeHandover {
+    /// Makes `op` conditional on the volume being the planned one, and on its new name being free.
+    /// Attaching it would otherwise swap it with the volume that has that name.
+    fn if_unchanged(&self, state: &State, op: Op) -> Result<Op, Status> {
+        let VolumeHandover { from, lineage, to, .. } = self;
+        let source = Change::Volume(Box::new(from.clone()));
+        let target = Change::Volume(Box::new(to.clone()));
+
+        let is_same = state.volume(from).is_some_and(|volume| volume.dir.lineage() == lineage);
+        match state.etag(&source) {
+            Some(etag) if is_same && state.volume(to).is_none() => {
+                Ok(if_match(source, &etag, if_match(target, ABSENT_ETAG, op)))
+            }
+            Some(_) | None => Err(Reason::Conflict
+                .status(format!("volume/{from} or volume/{to} has changed during this call"))),
+        }
     }
 }
 
@@ -198,7 +222,8 @@ fn plan_handovers(
 
         // All volumes of a task must be on one node. The first one stays where it is.
         let node = node_of_task(&to.task, existing, &handovers).unwrap_or(&volume.node).clone();
-        handovers.push(VolumeHandover { from: from.clone(), to, node });
+        let lineage = volume.dir.lineage().to_owned();
+        handovers.push(VolumeHandover { from: from.clone(), lineage, to, node });
     }
 
     Ok(handovers)
@@ -283,12 +308,13 @@ impl Deployment {
 
     /// Moves a volume to the handover's node if necessary, and attaches it under its new name.
     async fn hand_over(&self, handover: &VolumeHandover) -> Result<(), Status> {
-        let VolumeHandover { from, to, node } = handover;
+        let VolumeHandover { from, to, node, .. } = handover;
 
         // The volume may be there already, because moving an earlier volume also moves the rest of
         // its consistency group.
         if self.volume(from)?.node != *node {
             let request = Op::MoveVolume { id: from.clone(), node: node.clone() };
+            let request = handover.if_unchanged(&self.api.stale_snapshot(), request)?;
             self.api.write(request, WriteOptions::default()).await?;
 
             self.out.report(Message::Waiting(format!("volume/{from}: moving to {node}"))).await?;
@@ -302,6 +328,7 @@ impl Deployment {
         }
 
         let attach = Op::AttachVolume { id: from.clone(), to: to.clone() };
+        let attach = handover.if_unchanged(&self.api.stale_snapshot(), attach)?;
         self.api.write(attach, WriteOptions::default()).await?;
         self.out.report(Message::Note(format!("volume/{from} attached as {to} on {node}"))).await
     }
@@ -342,6 +369,11 @@ mod tests {
     use dray_model::VolumeDir;
     use dray_model::ids::Epoch;
     use dray_model::namespace::{qualify, relative};
+    use dray_model::node::{Capabilities, NodeInfo};
+    use dray_model::resources::ResourceAmounts;
+    use dray_model::spec::Labels;
+    use dray_scheduler_core::command::ImportedVolume;
+    use dray_scheduler_core::{Command, Reply};
 
     use super::*;
 
@@ -405,6 +437,7 @@ mod tests {
         let plan = |sources: &[&str]| {
             let handover = |from: &&str| VolumeHandover {
                 from: from.parse().unwrap(),
+                lineage: String::new(),
                 to: "web-0/up".parse().unwrap(),
                 node: "n1".parse().unwrap(),
             };
@@ -426,5 +459,56 @@ mod tests {
                 .unwrap_err()
                 .contains("two volumes named up")
         );
+    }
+
+    fn run(state: &mut State, op: Op) -> Result<Reply, Refusal> {
+        let index = state.applied() + 1;
+        dray_scheduler_core::apply(state, index, &Command::new(index, op)).result
+    }
+
+    /// Imports a new volume on the node `n1`.
+    fn import(state: &mut State, id: &VolumeId) {
+        let dir = VolumeDir::new(id, state.applied(), Epoch(0));
+        let volumes = vec![ImportedVolume { id: id.clone(), dir, size_bytes: 1 }];
+        run(state, Op::ImportVolume { node: "n1".parse().unwrap(), volumes }).unwrap();
+    }
+
+    #[test]
+    fn handover_is_refused_if_either_volume_has_changed() {
+        let node: NodeName = "n1".parse().unwrap();
+        let info = Box::new(NodeInfo {
+            boot_id: "boot-1".into(),
+            labels: Labels::new(),
+            capacity: ResourceAmounts::default(),
+            peer_address: ([10, 77, 0, 1], 7002).into(),
+            underlay_ip: [10, 77, 0, 1].into(),
+            capabilities: Capabilities::default(),
+        });
+        let mut state = State::new("10.88.0.0/16".parse().unwrap());
+        run(&mut state, Op::RegisterNode { name: node.clone(), info }).unwrap();
+
+        let from: VolumeId = "app-0/up".parse().unwrap();
+        let to: VolumeId = "web-0/up".parse().unwrap();
+        import(&mut state, &from);
+        let lineage = state.volume(&from).unwrap().dir.lineage().to_owned();
+        let handover = VolumeHandover { from: from.clone(), lineage, to: to.clone(), node };
+        let attach = Op::AttachVolume { id: from.clone(), to: to.clone() };
+        let conditional = handover.if_unchanged(&state, attach.clone()).unwrap();
+
+        let mut taken = state.clone();
+        import(&mut taken, &to);
+        let mut replaced = state.clone();
+        run(&mut replaced, Op::DeleteVolume { id: from.clone() }).unwrap();
+        import(&mut replaced, &from);
+
+        // The change may come before the command is built, or before it is applied.
+        for mut changed in [taken, replaced] {
+            assert!(handover.if_unchanged(&changed, attach.clone()).is_err());
+            let result = run(&mut changed, conditional.clone());
+            assert!(matches!(result, Err(Refusal::EtagMismatch { .. })), "{result:?}");
+        }
+
+        run(&mut state, conditional).unwrap();
+        assert!(state.volume(&from).is_none() && state.volume(&to).is_some());
     }
 }
