@@ -38,7 +38,8 @@ pub(crate) fn update_contexts(
     connection: &Connection,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    edit_contexts(connection, out, |servers| add_addresses(servers, &status.schedulers))
+    edit_contexts(connection, out, |servers| add_addresses(servers, &status.schedulers))?;
+    Ok(())
 }
 
 fn add_addresses(servers: &mut Vec<String>, schedulers: &[SchedulerStatus]) {
@@ -88,13 +89,14 @@ pub(crate) async fn request_removal(
     Ok(client.call(remove).await?.voters as usize)
 }
 
-/// Removes scheduler `id` from the cluster, and its address from the contexts.
+/// Removes scheduler `id` from the cluster, and its address from the contexts. Returns the
+/// connection that matches the edited contexts, which any further edit must use.
 pub(crate) async fn remove_scheduler(
     id: u64,
     dry_run: bool,
     connection: &Connection,
     out: &mut Printer,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Connection> {
     let client = connection.client()?;
     let schedulers = cluster_status::best_status(&client).await?.schedulers;
     let (leaving, staying): (Vec<_>, Vec<_>) =
@@ -108,7 +110,7 @@ pub(crate) async fn remove_scheduler(
     ))?;
 
     if dry_run {
-        return Ok(());
+        return Ok(connection.clone());
     }
 
     // A context that loses an address gets those of all remaining schedulers, so that it is never
@@ -131,17 +133,18 @@ fn fault_tolerance(voters: usize) -> String {
 }
 
 /// Applies `edit` to the scheduler addresses of the contexts that have the same addresses as
-/// `connection`. Does nothing for a connection through a Unix socket, which has none.
+/// `connection`. Does nothing for a connection through a Unix socket, which has none. Returns the
+/// connection with the edited addresses.
 fn edit_contexts(
     connection: &Connection,
     out: &mut Printer,
     edit: impl Fn(&mut Vec<String>),
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Connection> {
     let old_servers = &connection.server;
     let mut servers = old_servers.clone();
     edit(&mut servers);
     if old_servers.is_empty() || servers == *old_servers {
-        return Ok(());
+        return Ok(connection.clone());
     }
 
     let mut config = ClientConfig::load()?;
@@ -158,5 +161,5 @@ fn edit_contexts(
         out.note(format_args!("context {} now uses {}", edited.join(", "), servers.join(", ")));
     }
 
-    Ok(())
+    Ok(Connection { server: servers, ..connection.clone() })
 }

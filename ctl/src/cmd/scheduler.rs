@@ -82,7 +82,9 @@ pub(crate) async fn run(
             print_schedulers(out, &status, output)?;
         }
         Command::Add { address } => add(address.to_string(), args.dry_run, connection, out).await?,
-        Command::Remove { id } => remove_scheduler(id, args.dry_run, connection, out).await?,
+        Command::Remove { id } => {
+            remove_scheduler(id, args.dry_run, connection, out).await?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -124,6 +124,7 @@ runbooks() {
     refused 'already has a node c' clusterctl node add root@192.0.2.3
     follow schedulers.md 'Replace a dead scheduler'
     [[ $(schedulers) == '[1,2,4]' ]]
+    grep -qF 192.0.2.3:7000 "$DRAY_CONFIG" || fail "the context lacks the new scheduler"
 
     ssh root@192.0.2.2 'systemctl stop dray-scheduler && rm /var/lib/dray-scheduler-key/cluster.key'
     refused 'needs all schedulers' clusterctl cluster rotate-key

@@ -250,19 +250,21 @@ async fn add_scheduler(
     }
 
     // The machine has lost its scheduler, as after a reinstallation, so a new one replaces it.
-    if id_on_machine.is_none()
+    let connection = if id_on_machine.is_none()
         && let Some(gone) = former
     {
         let dry_run = false;
-        membership::remove_scheduler(gone.id, dry_run, connection, out).await?;
-    }
+        membership::remove_scheduler(gone.id, dry_run, connection, out).await?
+    } else {
+        connection.clone()
+    };
 
     let token_request = args.labels.token_request(JoinTokenKind::Scheduler, Some(node.name()));
     let joining = run_remote_join(&args.settings, machine, token_request, client);
     step(out, format!("starting a scheduler on {machine}"), joining).await?;
 
     let added_id = find_added_scheduler(node, id_on_machine, client).await?;
-    membership::finish_adding(added_id, connection, out).await
+    membership::finish_adding(added_id, &connection, out).await
 }
 
 /// Returns the ID of the scheduler that has just joined on a node's machine. If it is listed at
