@@ -385,7 +385,7 @@ impl UpArgs {
             labels: given(&self.label),
             cpu: self.node_cpu.map(String::from),
             memory: self.node_memory.map(String::from),
-            isolated: Some(self.isolated),
+            isolated: self.isolated.then_some(true),
             copy_files: self.copy_files,
             colocated: self.colocated,
         }
@@ -425,7 +425,23 @@ fn parse_timing(text: &str) -> Result<(String, u64), String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
+
+    #[derive(Parser)]
+    struct UpCommand {
+        #[command(flatten)]
+        args: UpArgs,
+    }
+
+    #[test]
+    fn up_without_flags_keeps_the_stored_options() {
+        let options = |line: &str| UpCommand::parse_from(line.split(' ')).args.cluster_options();
+
+        assert_eq!(options("up"), UpOptions::default());
+        assert_eq!(options("up --isolated").isolated, Some(true));
+    }
 
     #[test]
     fn parses_signals_labels_and_timings() {
