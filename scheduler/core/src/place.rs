@@ -101,7 +101,7 @@ pub struct PinnedNode {
 }
 
 /// What a node needs to restore a task from a live migration or a checkpoint.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreRequirements {
     /// Capabilities of the migration's source node, or of the node where the checkpoint was taken.
     pub source: Capabilities,
@@ -175,6 +175,14 @@ impl TaskRequirements {
             firewall: state.network_policy(task.namespace(), spec).needs_firewall(),
             ..TaskRequirements::of_template(&spec.template)
         }
+    }
+
+    /// Whether another pending task of the same workload needs the same of a node.
+    pub(crate) fn equals_sibling(&self, sibling: &TaskRequirements) -> bool {
+        self.leftovers == sibling.leftovers
+            && self.restore == sibling.restore
+            && self.pinned == sibling.pinned
+            && self.floating_ip == sibling.floating_ip
     }
 
     /// Whether the task suffers if a probe fails on its node.

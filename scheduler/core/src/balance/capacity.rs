@@ -123,12 +123,12 @@ fn reserve_for_pending_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Co
 
     let mut unschedulable = Vec::new();
     for workload in by_priority(state) {
-        let mut has_answer_for_untied = false;
+        let mut answered: Vec<TaskRequirements> = Vec::new();
         for (task, needs) in tasks_to_place(state, workload).take(PENDING_TASKS_MAX) {
-            // Tasks that are tied to no node have the same requirements. Once one of them fits now
-            // or fits nowhere, that holds for all.
+            // Once a task that is tied to no node fits now or fits nowhere, that holds for all such
+            // tasks with the same requirements.
             let is_untied = needs.pinned.is_none() && task.nominated_node.is_none();
-            if is_untied && has_answer_for_untied {
+            if is_untied && answered.iter().any(|sibling| needs.equals_sibling(sibling)) {
                 continue;
             }
 
@@ -141,13 +141,16 @@ fn reserve_for_pending_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Co
                 .nodes()
                 .values()
                 .any(|node| constraints.check(snapshot, node, Horizon::Now).is_ok());
+            if !fits_now && constraints.reserve_after_departures(snapshot).is_some() {
+                continue;
+            }
+
+            if is_untied {
+                answered.push(constraints.needs.clone());
+            }
             if !fits_now {
-                if constraints.reserve_after_departures(snapshot).is_some() {
-                    continue;
-                }
                 unschedulable.push((task, constraints));
             }
-            has_answer_for_untied |= is_untied;
         }
     }
 

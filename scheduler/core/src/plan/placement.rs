@@ -30,7 +30,7 @@ pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut
         for constraints in place_pending(workload, snapshot, plan) {
             snapshot.mark_stopping_as_leaving();
             if constraints.reserve_after_departures(snapshot).is_none()
-                && constraints.needs.pinned.is_none()
+                && has_common_requirements(&constraints.needs)
             {
                 break;
             }

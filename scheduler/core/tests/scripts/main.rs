@@ -238,3 +238,40 @@ fn failed_checkpoints_count_as_attempts() {
 
     assert_eq!(bench.run("plan"), [""; 0]);
 }
+
+/// Runs commands whose output doesn't matter, as long as none is refused.
+fn run_all(bench: &mut Bench, commands: &[&str]) {
+    for command in commands {
+        let output = bench.run(command);
+        assert!(output.iter().all(|line| !line.contains("refused")), "{command}: {output:?}");
+    }
+}
+
+#[test]
+fn unrestorable_task_does_not_hide_its_pending_sibling() {
+    let mut bench = Bench::new();
+    run_all(
+        &mut bench,
+        &[
+            "node node-1 tracking=wp",
+            "import node-1 redis:7 sha256:i",
+            "apply web memory=800Mi",
+            "settle",
+            "run node-1",
+            "checkpoint web-0 a",
+            "taken node-1 a sha256:a",
+            // No node can restore this checkpoint, however much capacity is freed.
+            "bring node-1 newer sha256:b a criu=5.0",
+            "restore newer",
+            "run node-1",
+            "apply low memory=800Mi priority=-1",
+            "settle",
+            "run node-1",
+            "scale web 2",
+            "settle",
+            "measure 30",
+        ],
+    );
+
+    assert_eq!(bench.run("round"), ["preempt low-0 on node-1 for web-1"]);
+}
