@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::fmt;
 
 use dray_model::balancer::BalancerMode;
 use dray_model::usage::millis;
@@ -42,6 +43,29 @@ struct GainfulMigration<'a, 'c> {
     candidate: &'c Candidate<'a>,
     target: &'a Node,
     target_load: NodeLoad,
+}
+
+/// Why a task doesn't migrate to a node that can run it, whatever that would gain.
+#[derive(Debug, Clone, Copy)]
+enum TargetObjection {
+    MemoryShortage,
+    SoftRules,
+    /// See [`Planner::accepts`].
+    NotAccepted,
+}
+
+impl fmt::Display for TargetObjection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::MemoryShortage => "migrating there would leave it short of memory",
+            Self::SoftRules => {
+                "migrating there would worsen the workload's spread or node affinity"
+            }
+            Self::NotAccepted => {
+                "it can't receive a pre-copy, or migrations to it have just failed"
+            }
+        })
+    }
 }
 
 /// What migrating a task would gain and cost, in cores of unmet demand.
@@ -193,7 +217,7 @@ fn search_migration<'a, 'c>(
         planner.spend_search_budget(TARGET_BATCH_SIZE + migrations.len() / 4);
 
         for migration in migrations {
-            if is_admissible(planner, source, source_load, &migration) {
+            if is_admissible(planner, source, &migration) {
                 return Some(migration);
             }
         }
@@ -296,29 +320,43 @@ fn accepts_load(target: &NodeLoad, source: &NodeLoad) -> bool {
     !target.is_saturated || source.is_short_of_memory()
 }
 
-/// Whether the task may migrate to the target. Placement rules and spread outrank load, unless the
-/// source node risks an OOM kill.
+/// Whether the task may migrate to the target.
 fn is_admissible(
     planner: &Planner<'_>,
     source: &Node,
-    source_load: &NodeLoad,
     migration: &GainfulMigration<'_, '_>,
 ) -> bool {
+    let constraints = &migration.candidate.constraints;
+
+    objection(planner, constraints, source, migration.target).is_none()
+        && constraints.check(&planner.snapshot, migration.target, Horizon::Now).is_ok()
+}
+
+/// Returns why a task must not relieve `source` by migrating to `target`. Placement rules and
+/// spread outrank load, unless the source node risks an OOM kill.
+fn objection(
+    planner: &Planner<'_>,
+    constraints: &Constraints,
+    source: &Node,
+    target: &Node,
+) -> Option<TargetObjection> {
     let snapshot = &planner.snapshot;
-    let target = migration.target;
-    let Candidate { demand, constraints, .. } = migration.candidate;
+    let is_urgent = snapshot.load(&source.name).is_some_and(NodeLoad::is_short_of_memory);
+    // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the
+    // balancer would cycle.
+    let causes_shortage = snapshot
+        .load(&target.name)
+        .is_some_and(|load| load.with(&constraints.demand).is_short_of_memory());
 
-    if !source_load.is_short_of_memory() {
-        // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and
-        // the balancer would cycle.
-        let causes_shortage = migration.target_load.with(demand).is_short_of_memory();
-        if causes_shortage || constraints.worsens_soft_rules(snapshot, source, target) {
-            return false;
-        }
+    if !is_urgent && causes_shortage {
+        Some(TargetObjection::MemoryShortage)
+    } else if !is_urgent && constraints.worsens_soft_rules(snapshot, source, target) {
+        Some(TargetObjection::SoftRules)
+    } else if !planner.accepts(constraints, target) {
+        Some(TargetObjection::NotAccepted)
+    } else {
+        None
     }
-
-    constraints.check(snapshot, target, Horizon::Now).is_ok()
-        && planner.accepts(constraints, target)
 }
 
 /// Describes, for the user, the contention that a migration relieves: memory if that causes more
@@ -430,11 +468,8 @@ fn explain_best_target(
             cores(target_cost),
             cores(price)
         )
-    } else if constraints.worsens_soft_rules(&planner.snapshot, source, best) {
-        format!(
-            "{target} has capacity, but migrating there would worsen the workload's spread or \
-             node affinity"
-        )
+    } else if let Some(why) = objection(planner, constraints, source, best) {
+        format!("{target} has capacity, but {why}")
     } else {
         format!(
             "{target} has capacity; the task will migrate once it has enough metrics and both \

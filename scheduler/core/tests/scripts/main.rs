@@ -275,3 +275,32 @@ fn unrestorable_task_does_not_hide_its_pending_sibling() {
 
     assert_eq!(bench.run("round"), ["preempt low-0 on node-1 for web-1"]);
 }
+
+#[test]
+fn why_names_the_memory_shortage_that_a_migration_would_cause() {
+    let mut bench = Bench::new();
+    run_all(
+        &mut bench,
+        &[
+            "node node-1 tracking=wp",
+            "import node-1 redis:7 sha256:i",
+            "apply a",
+            "apply b automatic=no",
+            "settle",
+            "node node-2 tracking=wp",
+            "cordon node-1",
+            "apply c automatic=no",
+            "settle",
+            "uncordon node-1",
+            "run node-1 node-2",
+            "use a-0 cpu=2 memory=300Mi",
+            "use b-0 cpu=2",
+            "use c-0 memory=575Mi",
+            "measure 1200",
+        ],
+    );
+
+    let why = bench.run("why a-0").join("\n");
+    let expected = "Stays: node-2 has capacity, but migrating there would leave it short of memory";
+    assert!(why.contains(expected), "{why}");
+}
