@@ -62,8 +62,9 @@ impl DeviceIndex {
 
     /// Finds a little-used range of `count` numbers that `is_free` accepts, searching from `start`.
     ///
-    /// The search ends at a range that is used no more than average. If `is_free` accepts none, the
-    /// range at `start` is returned anyway.
+    /// The search ends at a range that is used no more than average. If `is_free` accepts none of
+    /// the [`CANDIDATES`], the range at `start` is returned anyway. The task can still start: its
+    /// node gives it other numbers instead of those that are taken.
     fn least_used(
         &self,
         start: u32,
