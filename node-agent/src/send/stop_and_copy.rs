@@ -117,6 +117,7 @@ fn transfer_stats(
     MigrationStats {
         steps,
         bytes,
+        volume_bytes: stream.outbox.volume_bytes(),
         files_renumbered: stream.renumbers_files,
         frozen_bytes: bytes.total().saturating_sub(dumped.sent_before),
         memory_bytes: memory_bytes + dumped.processes.image_bytes,

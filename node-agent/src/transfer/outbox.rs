@@ -84,6 +84,8 @@ pub(crate) struct Outbox {
 struct Counters {
     memory: AtomicU64,
     files: AtomicU64,
+    /// The part of `files` that is blocks of volumes.
+    volumes: AtomicU64,
     checkpoint: AtomicU64,
     /// Total bytes of memory, files and CRIU images, before compression.
     content: AtomicU64,
@@ -173,6 +175,11 @@ impl Outbox {
             files: read(&self.sent.files),
             checkpoint: read(&self.sent.checkpoint),
         }
+    }
+
+    /// Returns how many of the files' bytes in [`Outbox::sent`] are blocks of volumes.
+    pub(crate) fn volume_bytes(&self) -> u64 {
+        self.sent.volumes.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes of memory, files and CRIU images encoded for sending so far, measured
@@ -295,6 +302,13 @@ impl Counters {
             _ => &self.files,
         };
         counter.fetch_add(payload(message), Ordering::Relaxed);
+
+        let is_volume = |archive: Archive| matches!(archive.split().1, Archive::Blocks(_));
+        if let Some(Message::Chunk(chunk)) = &message.message
+            && chunk.archive.parse().is_ok_and(is_volume)
+        {
+            self.volumes.fetch_add(payload(message), Ordering::Relaxed);
+        }
     }
 }
 
@@ -522,6 +536,21 @@ mod tests {
             ArchiveReader::new(from).read_to_end(&mut read).map(|_| read)
         };
         assert!(tokio::task::spawn_blocking(read).await.unwrap().unwrap() == files);
+    }
+
+    #[test]
+    fn volumes_are_counted_as_a_part_of_the_files() {
+        let counters = Counters::default();
+        for archive in [Archive::Files, Archive::Blocks("data".into())] {
+            let chunk = MigrateChunk {
+                archive: archive.to_string(),
+                data: Bytes::from_static(b"abc"),
+                ..MigrateChunk::default()
+            };
+            counters.count(&MigrateRequest { message: Some(Message::Chunk(chunk)) });
+        }
+
+        assert_eq!((counters.files.into_inner(), counters.volumes.into_inner()), (6, 3));
     }
 
     fn pages(process: u32) -> OutboxItem {

@@ -13,6 +13,9 @@ pub struct MigrationStats {
     pub rounds: Vec<PreCopyRound>,
     /// Bytes sent from source to target.
     pub bytes: TransferBytes,
+    /// How much of `bytes.files` was blocks of volumes.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub volume_bytes: u64,
     /// How much of `bytes` was sent while the task was frozen.
     pub frozen_bytes: u64,
     /// Whether the task's files got other device or inode numbers on the target.
@@ -37,7 +40,7 @@ pub struct MigrationStats {
 pub struct TransferBytes {
     /// Bytes of memory pages that Dray copies itself, outside of the CRIU images.
     pub memory: u64,
-    /// Bytes of the container's files, including its tmpfs mounts.
+    /// Bytes of the container's files, including its tmpfs mounts and volumes.
     pub files: u64,
     /// Bytes of CRIU images.
     pub checkpoint: u64,
@@ -143,6 +146,7 @@ impl MigrationStats {
         // Taking the maximum makes a repeated report harmless, as well as a side that reports zero
         // for what it doesn't measure.
         self.bytes = self.bytes.max(other.bytes);
+        self.volume_bytes = self.volume_bytes.max(other.volume_bytes);
         self.frozen_bytes = self.frozen_bytes.max(other.frozen_bytes);
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
         self.freeze_us = self.freeze_us.max(other.freeze_us);

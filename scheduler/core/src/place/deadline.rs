@@ -189,14 +189,13 @@ pub(super) fn estimate(
     };
     let rate = policy(state, task).bandwidth.map_or(rate, |limit| limit.0.min(rate));
 
-    // The size of the files outside of volumes is known only from the task's last migration, whose
-    // count includes the volumes.
+    // The size of the files outside of volumes is known only from the task's last migration.
     let last_migration = finished(state).find(|migration| migration.task == task.id);
     let file_bytes = last_migration
-        .map_or(0, |last| last.stats.bytes.files)
-        .saturating_sub(volumes.used_bytes());
-    let bytes =
-        (snapshot.demand(task).memory_bytes as u64).saturating_add(volume_bytes + file_bytes);
+        .map_or(0, |last| last.stats.bytes.files.saturating_sub(last.stats.volume_bytes));
+    let bytes = (snapshot.demand(task).memory_bytes as u64)
+        .saturating_add(volume_bytes)
+        .saturating_add(file_bytes);
 
     TransferEstimate { bytes, duration: transfer_time(bytes, rate) }
 }

@@ -12,7 +12,9 @@ use dray_model::assignment::{
 };
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::NodeName;
-use dray_model::migration::{DirtyTracking, MigrationStats, Milestone, Side, TransferStatus};
+use dray_model::migration::{
+    DirtyTracking, MigrationStats, Milestone, Side, TransferBytes, TransferStatus,
+};
 use dray_model::namespace::{NamespaceSpec, Quota};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::object::{ObjectDefinition, ObjectSpec};
@@ -117,7 +119,7 @@ impl Bench {
     /// label NODE [set=k:v remove=KEY], enter TASK, hush NODE; any user command accepts by=USER
     /// reserve MIGRATION [link=]          admits a queued migration, as the leader would
     /// report NODE TASK PHASE [WHY]       at the task's current epoch, or epoch=N; ready=no: not ready
-    /// milestone NODE MIGRATION source|target WHAT [WHY]
+    /// milestone NODE MIGRATION source|target WHAT [WHY]   [files= volumes=: the bytes sent]
     /// import|has|lacks NODE IMAGE DIGEST
     /// checkpoint TASK [NAME]             [base= running=no]
     /// uncheckpoint|restore NAME          [as=WORKLOAD]
@@ -882,12 +884,14 @@ fn milestone(args: &ScriptArgs<'_>) -> MigrationReport {
         other => panic!("unknown milestone: {other}"),
     };
 
-    MigrationReport {
-        migration: args.at(2).parse().unwrap(),
-        side,
-        milestone,
-        stats: MigrationStats::default(),
-    }
+    let bytes = |key| args.key(key).map_or(0, |text| text.parse::<MemoryBytes>().unwrap().0);
+    let stats = MigrationStats {
+        bytes: TransferBytes { files: bytes("files"), ..TransferBytes::default() },
+        volume_bytes: bytes("volumes"),
+        ..MigrationStats::default()
+    };
+
+    MigrationReport { migration: args.at(2).parse().unwrap(), side, milestone, stats }
 }
 
 fn overrides(args: &ScriptArgs<'_>) -> MigrationOverrides {

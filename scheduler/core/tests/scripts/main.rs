@@ -304,3 +304,31 @@ fn why_names_the_memory_shortage_that_a_migration_would_cause() {
     let expected = "Stays: node-2 has capacity, but migrating there would leave it short of memory";
     assert!(why.contains(expected), "{why}");
 }
+
+#[test]
+fn drain_counts_the_files_of_a_task_whose_volume_was_sent_as_a_delta() {
+    let mut bench = Bench::new();
+    run_all(
+        &mut bench,
+        &[
+            "node node-1 tracking=wp",
+            "import node-1 redis:7 sha256:i",
+            "apply db volume=/data size=600Gi",
+            "settle",
+            "run node-1",
+            "node node-2 tracking=wp",
+            "migrate db-0 node-2",
+            "reserve m-1",
+            "milestone node-2 m-1 target prepared",
+            "milestone node-2 m-1 target restored",
+            "milestone node-2 m-1 target resumed",
+            "milestone node-1 m-1 source cleaned files=11Gi volumes=1Gi",
+            "run node-1 node-2",
+            "use db-0 volumes=500Gi",
+            "measure 60",
+        ],
+    );
+
+    let plan = bench.run("drain node-2").join("\n");
+    assert!(plan.contains(&format!("bytes: {},", 510_u64 << 30)), "{plan}");
+}
