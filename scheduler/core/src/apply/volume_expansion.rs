@@ -77,22 +77,34 @@ pub(super) fn check_expandable(
             );
             violations.push(Violation { field, problem });
         } else if *node_growth > free {
-            violations.push(Violation { field, problem: describe_shortage(&volume, growth, free) });
+            let problem = describe_shortage(&volume, growth, *node_growth, free);
+            violations.push(Violation { field, problem });
         }
     }
 
     Refusal::check_violations(violations)
 }
 
-fn describe_shortage(volume: &Volume, growth_bytes: u64, free_bytes: u64) -> String {
+/// `node_growth_bytes` is `growth_bytes` plus the growth of earlier volumes on the same node.
+fn describe_shortage(
+    volume: &Volume,
+    growth_bytes: u64,
+    node_growth_bytes: u64,
+    free_bytes: u64,
+) -> String {
     let Volume { id, node, .. } = volume;
     let task = &id.task;
     let growth = MemoryBytes(growth_bytes);
+    let with_others = if node_growth_bytes > growth_bytes {
+        format!(" ({} with the workload's other volumes)", MemoryBytes(node_growth_bytes))
+    } else {
+        String::new()
+    };
     // Round down to whole MiB for readability.
     let free = MemoryBytes(free_bytes >> 20 << 20);
 
     format!(
-        "volume {id} needs {growth} more, but {node} has only {free} free; try \
+        "volume {id} needs {growth} more{with_others}, but {node} has only {free} free; try \
          `clusterctl migrate {task:#}` to move it to a node with more space"
     )
 }

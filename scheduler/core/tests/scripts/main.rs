@@ -332,3 +332,22 @@ fn drain_counts_the_files_of_a_task_whose_volume_was_sent_as_a_delta() {
     let plan = bench.run("drain node-2").join("\n");
     assert!(plan.contains(&format!("bytes: {},", 510_u64 << 30)), "{plan}");
 }
+
+#[test]
+fn refused_expansion_names_the_growth_of_all_volumes_on_the_node() {
+    let mut bench = Bench::new();
+    run_all(
+        &mut bench,
+        &[
+            "node node-1 disk=30Gi",
+            "import node-1 redis:7 sha256:i",
+            "apply db volume=/data size=10Gi replicas=2",
+            "settle",
+        ],
+    );
+
+    let refusal = bench.run("apply db volume=/data size=16Gi replicas=2").join("\n");
+    let expected =
+        "needs 6Gi more (12Gi with the workload's other volumes), but node-1 has only 10Gi free";
+    assert!(refusal.contains(expected), "{refusal}");
+}
