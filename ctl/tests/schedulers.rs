@@ -913,6 +913,25 @@ fn exec_restores_terminal_mode() {
     }
 }
 
+#[test]
+fn secret_prompt_refuses_keys_that_would_raise_a_signal() {
+    let schedulers = Schedulers::new().with(Script::default());
+    for input in ["hunter\x1a2\n", "hunter\x1c2\n"] {
+        let (mut master, terminal) = terminal();
+        let mut command = schedulers.clusterctl("secret create shop --from-stdin password");
+        command.stdin(terminal.try_clone().unwrap()).stderr(Stdio::piped());
+        let child = command.spawn().unwrap();
+        wait_until(|| {
+            !tcgetattr(&terminal).unwrap().local_modes.contains(termios::LocalModes::ECHO)
+        });
+
+        master.write_all(input.as_bytes()).unwrap();
+        let output = child.wait_with_output().unwrap();
+        let err = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && err.contains("don't work at this prompt"), "{err}");
+    }
+}
+
 /// Opens a pseudoterminal of 40 rows by 100 columns, and returns its master and slave ends.
 fn terminal() -> (std::fs::File, std::fs::File) {
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};

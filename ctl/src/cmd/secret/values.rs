@@ -12,6 +12,9 @@ use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, tcgetattr, 
 
 /// The byte that a terminal sends for Ctrl-C.
 const CTRL_C: u8 = 3;
+/// The bytes that a terminal sends for its other keys that normally raise a signal.
+const CTRL_Z: u8 = 26;
+const CTRL_BACKSLASH: u8 = 28;
 /// Maximum line length of a terminal in canonical mode (termios(3)).
 const MAX_TTY_LINE_BYTES: usize = 4096;
 
@@ -156,6 +159,10 @@ fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
 
     line.truncate(length?);
     ensure!(line.last() != Some(&CTRL_C), "interrupted");
+    ensure!(
+        !line.contains(&CTRL_Z) && !line.contains(&CTRL_BACKSLASH),
+        "Ctrl-Z and Ctrl-\\ don't work at this prompt; enter the value again without them"
+    );
     ensure!(
         unread_bytes? == 0 && line.len() < MAX_TTY_LINE_BYTES,
         "terminal input must be a single short line; use a pipe or --from-file instead"
