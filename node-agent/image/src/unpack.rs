@@ -39,7 +39,8 @@ const READ_BUFFER: usize = 256 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnpackLimits {
     /// Maximum total size of a container image's uncompressed layers. Also limits the total file
-    /// size within one layer, which sparse files can make larger than the archive.
+    /// size within one layer, which sparse files can make larger than the archive. Holes count only
+    /// in the old GNU format, where unpacking has to read them as zeros.
     pub max_bytes: u64,
     /// Maximum number of tar entries in one image layer.
     pub max_entries: u64,

@@ -179,7 +179,8 @@ async fn remove_unused(images: &Images, unused: &[ImageAssignment]) -> Removal {
         if !is_still_unused(images, image) {
             continue;
         }
-        // An image that has just been imported again is spared for now.
+        // An image that has just been imported again is spared for now. Only superseded images are
+        // unused, and their reference is already pinned.
         if images.pending_imports.all().contains(&image.reference) {
             removal.needs_retry = true;
             continue;

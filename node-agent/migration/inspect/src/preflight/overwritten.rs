@@ -23,6 +23,9 @@ const NAME_BYTES_MAX: usize = 255;
 /// Returns a blocker if a running or frozen container maps a file of its image that has been
 /// overwritten since. `upper_dir` is the overlayfs upper directory of the container's root.
 ///
+/// The result is exact only for a frozen container, so the search is repeated during the freeze. In
+/// a running one, a file can be missed if one of its mappings goes away meanwhile.
+///
 /// # Errors
 /// Fails if the processes or the kernel's structs can't be read.
 pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result<Option<Blocker>> {

@@ -68,7 +68,8 @@ impl DirtyPageTracker {
     ///
     /// # Errors
     /// Returns `List` if the freezer can't be read, and `Process` if a frozen process can't be
-    /// scanned. A running process that can't be scanned is omitted.
+    /// scanned. A running process that can't be scanned is omitted. After an error, the tracker has
+    /// forgotten some processes, and must not be used again.
     pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
