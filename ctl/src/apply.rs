@@ -106,6 +106,7 @@ pub(crate) async fn run(
     if args.wait.is_enabled() && !args.dry_run {
         let workloads = || results.iter().filter_map(applied_workload);
         wait_until_ready(&client, workloads().map(WaitGoal::after_apply).collect(), out).await?;
+        // Also wait until the ingress has accepted or refused the workloads' host names.
         crate::wait::wait_for_hosts(&client, workloads().collect(), out).await?;
     }
 

@@ -68,7 +68,8 @@ pub(crate) fn resolve_with(
 
     let context = selected_context(&connection, env_var, load_config)?;
 
-    // The token is chosen while `cert_dir` still has only the value of its flag.
+    // Choose the token first: `choose_token` must see whether the user gave `--cert-dir`, and the
+    // next line overwrites that field.
     connection.token = choose_token(&connection, &context, env_var);
     connection.cert_dir = choose_cert_dir(&connection, &context, env_var);
     connection.saved_ca = context.ca;
@@ -113,7 +114,9 @@ fn choose_cert_dir(
     // A Unix socket uses no certificates.
     let from_context = if flags.socket.is_none() { context.cert_dir.clone() } else { None };
 
-    // `DRAY_CERT_DIR` applies only to TLS connections whose CA isn't in the context.
+    // `DRAY_CERT_DIR` applies only to TLS connections whose CA isn't in the context. A connection
+    // uses TLS if it goes to servers instead of a socket, and the flags' address overrides the
+    // context's.
     let uses_tls = if flags.has_address() {
         flags.socket.is_none()
     } else {
@@ -133,10 +136,11 @@ fn by_precedence<T>(flags: &Connection, from_context: Option<T>, from_env: Optio
     if flags.context.is_some() { from_context.or(from_env) } else { from_env.or(from_context) }
 }
 
-/// Returns the context that applies. It is empty if a cluster has been specified otherwise.
+/// Returns the context that applies, or an empty one if an address or `DRAY_LOCAL_DIR` selects the
+/// cluster instead. Flags take precedence over the environment, and both over the current context.
 fn selected_context(
     flags: &Connection,
-    variable: &dyn Fn(&str) -> Option<String>,
+    env_var: &dyn Fn(&str) -> Option<String>,
     load: impl FnOnce() -> Result<ClientConfig>,
 ) -> Result<ClusterContext> {
     if let Some(name) = &flags.context {
@@ -146,11 +150,11 @@ fn selected_context(
         return Ok(ClusterContext::default());
     }
 
-    if let Some(name) = variable("DRAY_CONTEXT") {
+    if let Some(name) = env_var("DRAY_CONTEXT") {
         return load()?.get(&name);
     }
     // This variable selects a local cluster, which needs no context.
-    if variable("DRAY_LOCAL_DIR").is_some() {
+    if env_var("DRAY_LOCAL_DIR").is_some() {
         return Ok(ClusterContext::default());
     }
 

@@ -215,6 +215,8 @@ async fn list_or_watch(
         out.note(none_found(client, target.kind.plural(), scope).await);
     }
 
+    // In JSON and YAML, an object that was asked for by name is printed bare. Any other result is a
+    // `kind: List`, even if it has only one object.
     if target.names.len() == 1 {
         out.objects(&objects, style)?;
     } else {
@@ -253,8 +255,8 @@ struct Listed {
     is_stale: bool,
 }
 
-/// Fetches the objects. Without a quorum that would only time out, so a slow read checks for one
-/// meanwhile, and falls back to the last known state.
+/// Fetches the objects. Without a quorum, the fetch would only time out. So if it is slow, this
+/// checks for a quorum meanwhile and, if there is none, returns one scheduler's last known state.
 async fn fetch_or_last_known(
     client: &Client,
     target: &ObjectSelection,
@@ -444,7 +446,7 @@ impl<'a> WatchTable<'a> {
             name.push_str(" (removed)");
         }
 
-        // Without `-o wide`, the remark is a last column.
+        // Without `-o wide`, a last column says what is wrong with the object, if anything.
         if style.format == Format::Table {
             cells.push(object.remark(style.now_ms));
         }

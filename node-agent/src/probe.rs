@@ -260,12 +260,14 @@ async fn probe_container(
         None => ProbeResults::resume(unix_ms()),
     };
 
-    // The hook runs unless a result shows that it has completed.
+    // Run the hook only if the stored results lack its outcome. The results that `resume` assumes
+    // count the hook as done.
     if results.post_start.is_none()
         && let Some(hook) = &probes.post_start
     {
         let result = hooks::run_post_start(machine, locks, (member, &container_task), hook).await;
         results.post_start = Some(result);
+        // A sidecar may have exited during the hook, and then has no health to report.
         if member.finished(machine).is_some() {
             return Ok(());
         }
@@ -358,7 +360,8 @@ async fn probe_once(
     );
     tokio::pin!(checking);
 
-    // The permit limits only the starts of probes, so a slow one gives it back and runs on.
+    // Permits limit how many probes start at once, because starting is what costs. A probe that
+    // takes longer is only waiting, so it gives its permit back and continues without one.
     let result = match timeout(PROBE_PERMIT_DURATION, &mut checking).await {
         Ok(result) => result,
         Err(_) => {

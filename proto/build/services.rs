@@ -118,9 +118,11 @@ fn server_module(service: &Service) -> String {
     )
 }
 
-/// Generates the source of a method of a service's trait. The traits don't use `async_trait`. Its
-/// lifetime bounds keep rustc from caching that a type is `Send`, so it would prove that for the
-/// whole cluster state, several times in every call.
+/// Generates the source of a method of a service's trait.
+///
+/// The method returns `impl Future` instead of using `async_trait`, to save compile time. That
+/// macro adds lifetime bounds that keep rustc from caching that a type is `Send`, so rustc would
+/// prove it again for the whole cluster state, several times for each method.
 fn trait_method(method: &Method) -> String {
     let Method { name, proto_name, input_type, output_type, .. } = method;
     let docs = docs(&method.comments);

@@ -47,6 +47,8 @@ fn main() -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
+    // Traffic between schedulers has its own runtime, so that Raft heartbeats never queue behind
+    // requests from nodes.
     let raft_runtime = Builder::new_multi_thread()
         .worker_threads(RAFT_THREADS)
         .thread_name("links")

@@ -63,7 +63,8 @@ pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)
     results.push(stop_recorded_daemons(&resources, retain));
 
     // A killed agent may have left a volume frozen in its mount namespace, which would keep the
-    // loop device busy. The pins of mount namespaces are in `dir`, unlike those of network ones.
+    // loop device busy, so thaw the volumes in each one. A *pin* is a bind mount that keeps a
+    // namespace alive. Only the pins of mount namespaces are in `dir`.
     for mount_pin in resources.pins.iter().filter(|pin| pin.starts_with(dir)) {
         results.push(namespaces::thaw_volumes(mount_pin, dir));
     }
@@ -120,8 +121,8 @@ impl HostResources {
             resources.pins = entries(&pins_dir(dir))?;
         }
 
-        // Host-wide names are derived from the directory's path, so they can be found even without
-        // a record.
+        // The names of network namespaces and cgroups are derived from the directory's path. So if
+        // the cluster's record is missing or unreadable, a blank one still leads to them.
         let record = match ClusterRecord::load(dir) {
             Ok(Some(record)) => record,
             Ok(None) | Err(_) => ClusterRecord::without_members(dir)?,

@@ -93,7 +93,8 @@ pub(super) async fn deploy(
             read_responses(responses, &mut deployed, options, &local_warnings, out, &report).await;
         match read {
             Ok(()) => Ok(deployed),
-            // After the first result, something was changed, so a refusal needs other wording.
+            // `locate_in_manifests` turns a refusal into a report that says that nothing was
+            // changed. After the first result that is no longer true, so reword the report.
             Err(error) if error.is::<CallError>() && !deployed.results.is_empty() => {
                 Err(as_partial_failure(request::locate_in_manifests(error, &plain_manifests)))
             }
@@ -376,6 +377,7 @@ async fn ensure_image(
         return Ok(());
     }
 
+    // `Never` is the policy of dry runs and diffs, which only announce the build.
     if policy == BuildPolicy::Never {
         out.note(format_args!("image/{name} would be built"));
         return Ok(());

@@ -180,11 +180,15 @@ async fn request_bootstrap(
         .await
 }
 
+/// Prints the status of the cluster, its nodes and its tasks. Exits with failure if the cluster is
+/// unhealthy.
 async fn show_status(
     format: Format,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
+    // This must work without a leader, so read everything from the most up-to-date scheduler, and
+    // accept that its state may be stale.
     let (best, cluster) = best_scheduler_and_status(client).await?;
     let client = best.as_ref().unwrap_or(client);
     let nodes = object::last_known(client, ObjectKind::Node, "").await?;

@@ -223,7 +223,8 @@ async fn upload(
 ) -> anyhow::Result<Vec<String>> {
     let ContainerRef { task, container } = to;
 
-    // The archive can't be sent twice, so the upload can't fail over to another scheduler.
+    // The archive can't be sent twice, so the upload can't fail over to another scheduler. Find one
+    // that responds before starting it.
     let mut service = containers(responsive_channel(client, &task).await?);
 
     // An archive from stdin has no single top-level name. The empty name makes the node unpack all

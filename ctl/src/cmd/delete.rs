@@ -164,8 +164,8 @@ async fn names_matching(
     Ok(objects.iter().map(Object::name).collect())
 }
 
-/// Deletes the main objects, then the others, and then the namespaces. Returns the exit code of
-/// each step.
+/// Deletes the main objects (those on the command line, or the manifests' workloads), then the
+/// manifests' other objects, and then their namespaces. Returns the exit code of each step.
 async fn delete_in_order(
     client: &Client,
     targets: Targets,
@@ -191,7 +191,8 @@ async fn delete_in_order(
         exit_codes.push(delete_objects(client, &other, options, out).await?.exit_code);
     }
 
-    // Workloads, nodes and namespaces disappear asynchronously, so they are reported only now.
+    // If the main objects are workloads, nodes or namespaces, they disappear asynchronously. Wait
+    // for that and report it only now, so that the other deletions aren't held up.
     if !options.dry_run {
         report_when_deleted(client, &main.deleted, wait, out).await?;
     }

@@ -61,6 +61,8 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
     let joining = setup.join(&token);
     let agent_start = step(out, format!("joining cluster {}", token.cluster_id()), joining).await?;
 
+    // The leader renews the certificate of an agent that connects, so a later certificate than the
+    // one it started with shows the connection. An agent that was already running isn't awaited.
     if let AgentStart::Started { certificate_time_ms } = agent_start
         && !args.no_wait
     {

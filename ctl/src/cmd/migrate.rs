@@ -267,7 +267,8 @@ pub(crate) async fn run(
 }
 
 /// Prints the migrations that have started, and by default follows them until they finish.
-/// Machine-readable output is printed only once, so it then shows the finished migrations.
+/// Machine-readable output must be a single document, so it is printed either by `follow`, once the
+/// migrations have finished, or here if they aren't followed.
 async fn follow_or_show(
     args: &Args,
     migrations: Vec<Migration>,

@@ -187,6 +187,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
     };
     let send =
         async |channel| RegistryServiceClient::new(channel).login_registry(request.clone()).await;
+    // The response waits for a check of the registry, so an attempt has no time limit.
     let response = client
         .call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, send)
         .await

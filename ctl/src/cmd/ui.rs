@@ -84,6 +84,8 @@ pub(crate) async fn run(
     let address = listener.local_addr()?;
 
     let (token_sender, token_receiver) = watch::channel(new_token());
+    // An earlier user of a fixed port may have left a service worker in the browser, which could
+    // steal the token. A random host name is a new origin, which no such worker can reach.
     let host = if args.port.is_some() { random_host(address.port()) } else { address.to_string() };
     let current_link = || format!("http://{host}/ui/#token={}", *token_sender.borrow());
 

@@ -67,13 +67,15 @@ impl Shell {
         let Some(command) = shlex::split(&command).filter(|words| !words.is_empty()) else {
             bail_usage!("invalid ssh command {command:?}");
         };
+        // The directory holds ssh's control socket, through which the scripts share a connection.
         let control = tempfile::tempdir().context("failed to create a temporary directory")?;
         Ok(Shell::Ssh { command, destination: destination.into(), control })
     }
 
     /// Runs a script until its first error, and returns its standard output.
     pub(super) async fn run(&self, script: &str, input: &[u8]) -> Result<String> {
-        // `self.command` passes `SSH_CONNECTION` as `$1`, because sudo drops the variable.
+        // Scripts read `$ssh_connection` instead of `$SSH_CONNECTION`, because sudo drops that
+        // variable. `self.command` passes its value as `$1`.
         let mut command = self.command(&format!("set -eu\nssh_connection=$1\n{script}"))?;
         command
             .stdin(Stdio::piped())

@@ -375,6 +375,8 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
 /// up. An empty cluster ID means that there is no data.
 fn scheduler_warnings(view: &StatusView<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
+    // Refused nodes suggest that a cluster existed and its data was lost. Bootstrapping would then
+    // be the wrong advice, and `refusal_warning` reports the problem instead.
     if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
         warnings.push(
             "this scheduler has no data; create a cluster with `clusterctl cluster bootstrap`, or \

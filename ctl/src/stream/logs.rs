@@ -185,6 +185,7 @@ impl<'a> LogPrinter<'a> {
                 Err(error) if is_first_attempt => return Err(error.into()),
                 // The task was deleted while the stream was broken, so its log has ended.
                 Err(error) if error.code() == Some(Code::NotFound) => return Ok(()),
+                // Try again below. Tell the user why, but only once for each reason in a row.
                 Err(CallError::Refused(status)) if Client::is_retryable(&status) => {
                     let notice = format!("waiting: {}", CallError::Refused(status));
                     if notice != last_notice {

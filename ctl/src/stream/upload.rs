@@ -57,6 +57,8 @@ pub(crate) async fn send<T>(
         });
         import(channel, Box::pin(chunks)).await
     };
+    // `FailFast` still fails over: it gives up only after trying every scheduler twice. Each
+    // attempt reopens the file, and has no time limit of its own.
     let attempt_timeout = None;
     let imported = client.call_with(RetryPolicy::FailFast, attempt_timeout, attempt).await;
 

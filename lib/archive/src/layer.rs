@@ -126,12 +126,15 @@ fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> 
         return packer.add_empty(&path.with_file_name(marker), &entry.stat, EntryType::Regular);
     }
 
+    // Extended attributes go into pax records, which must precede the entry that they describe.
     let records = entry.file().map(attribute_records).transpose()?.unwrap_or_default();
     packer.archive.append_pax_extensions(
         records.iter().map(|(key, value)| (key.as_str(), value.as_slice())),
     )?;
     packer.add(path, entry)?;
-    if replaces && image.is_some() {
+
+    let hides_image_directory = replaces && image.is_some();
+    if hides_image_directory {
         packer.add_empty(&path.join(OPAQUE_FILE), &entry.stat, EntryType::Regular)?;
     }
 

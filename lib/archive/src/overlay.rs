@@ -80,8 +80,9 @@ pub(crate) fn differences(
             return if is_redundant { Ok(()) } else { visit(difference) };
         };
 
-        // `image` is what the image has at this path, and `shown` is what shows through from it.
-        // They differ if the directory is opaque or has been renamed.
+        // `image` is what the image has at this path, and `shown` is the part of the image that is
+        // visible in this directory. They differ if the directory is opaque or has been renamed.
+        // The directory then replaces the image's, and so do all directories below it.
         let shown = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
         let image = image.clone().unwrap_or_default();
         let replaces = parent.replaces || shown != image;
@@ -89,6 +90,8 @@ pub(crate) fn differences(
 
         let merged = MergedDir { image, shown, replaces };
         if replaces {
+            // Everything in a replacing directory is a difference, including the image's files
+            // that a rename has brought here.
             visit_renamed(path, &merged, &names(directory)?, visit)?;
         }
 
@@ -132,7 +135,8 @@ fn visit_renamed(
         let path = parent.join(name);
         let image = merged.image.find(name);
         let found = FileEntry::open(CWD, &shown.top).map_err(with_path(&path))?;
-        // Only a directory can replace, and `directories` is empty for a file.
+        // A directory arrived here by the rename, so it replaces whatever the image has at this
+        // path. A file has no `directories`, and never counts as replacing.
         let replaces = !shown.directories.is_empty();
         visit(Difference { path: &path, entry: &found, image: image.as_ref(), replaces })?;
 

@@ -98,19 +98,22 @@ impl<'a> Unpacker<'a> {
             mkdirat(open(parent)?, name, Mode::from_raw_mode(0o777))?;
         }
 
-        // An existing directory receives the copy under its original name. Any other path is the
-        // name of the copy.
+        // Choose the directory to extract into, `root`, and the name of the copy in it, `top`. An
+        // existing directory receives the copy under its original name. Any other path is the name
+        // of the copy.
         let (root, top) = match (to.path.parent(), to.path.file_name()) {
             (Some(parent), Some(name)) if !to.path.is_dir() => (parent, name),
             _ => (to.path, OsStr::new(to.name)),
         };
         let ends_with_slash = to.path.as_os_str().as_encoded_bytes().ends_with(b"/");
+        // A destination `name/` that isn't a directory yet can only become the copy of a directory.
+        let wants_directory = root != to.path && ends_with_slash;
 
         Ok(Unpacker {
             to,
             root: open(root)?.into(),
             top: top.into(),
-            wants_directory: root != to.path && ends_with_slash,
+            wants_directory,
             temporary: format!(".dray-cp-{:016x}", RandomState::new().hash_one(())),
             directories: Vec::new(),
             skipped: Vec::new(),
@@ -189,7 +192,8 @@ impl<'a> Unpacker<'a> {
             .create_temporary(&parent, entry)
             .and_then(|()| Ok(renameat(&parent, &self.temporary, &parent, &name)?));
 
-        // The temporary name is usually gone after the rename.
+        // Remove whatever a failure has left under the temporary name. After a successful rename,
+        // the name is normally gone, so an error is ignored.
         let _ = unlinkat(&parent, &self.temporary, AtFlags::empty());
         result
     }

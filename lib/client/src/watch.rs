@@ -96,6 +96,8 @@ impl<T: Kind> Watch<'_, T> {
             let Some(stream) = &mut self.stream else {
                 match self.connect(RetryPolicy::UntilTimeout).await {
                     Ok(stream) => self.stream = Some(stream),
+                    // This fails only if the refusal is final. Otherwise it pauses before the next
+                    // attempt, and clears `synced` if the log to resume from is gone.
                     Err(CallError::Refused(status)) => self.handle_stream_error(*status).await?,
                     Err(error) => return Err(error),
                 }

@@ -86,7 +86,8 @@ impl Source for BundleSource<'_> {
 
         let mut files = Vec::new();
         for (path, attachment) in self.below(top) {
-            // Every bind mount may look at every attachment, even if it lists none.
+            // Charge each attachment that is visited to the conversion's budget, even if it isn't
+            // listed. Otherwise many bind mounts could each walk all attachments at no cost.
             let spent = self.budget.spend(VALUE_BYTES + path.as_os_str().len());
             spent.map_err(|problem| io::Error::other(problem.text))?;
 
@@ -96,6 +97,7 @@ impl Source for BundleSource<'_> {
                 let size_bytes = content.len() as u64;
                 files.push(ListedFile { path: path.into(), permissions: *permissions, size_bytes });
             }
+            // One file more than the limit lets the caller see that there are too many.
             if files.len() > FILES_MAX {
                 break;
             }

@@ -210,8 +210,10 @@ fn convert_container<'a>(
     container
 }
 
-/// Adds the containers of a group of Compose services to its workload spec. The main container
-/// starts last, so its `dependsOn` lists every sidecar that another service waits for.
+/// Adds the containers of a group of Compose services to its workload spec.
+///
+/// The main container is the first of `containers`, but starts last. Its `dependsOn` gets every
+/// sidecar whose health any service of the group waits for.
 fn add_containers(
     spec: &mut Node,
     group: &ServiceGroup<'_>,

@@ -129,6 +129,7 @@ fn walk(root: &Path) -> io::Result<Vec<ListedFile>> {
     {
         let metadata = fs::metadata(&path)?;
         // In Docker, a symlink that points outside the mounted directory never exposes a host file.
+        // Following such a symlink here would, so it is refused.
         let is_inside = path.canonicalize()?.starts_with(&real_root);
         if !is_inside || !(metadata.is_file() || metadata.is_dir()) {
             return Err(io::Error::other(format!(

@@ -192,19 +192,23 @@ impl<'a> Reader<'a> {
     /// over the projects that it includes.
     fn document(&mut self, written: &Node) -> Result<Node> {
         // Top-level `x-` keys are extensions, which are ignored.
-        let mut content = written.with_keys(&[]);
+        let empty_mapping = written.with_keys(&[]);
+        let mut content = empty_mapping.clone();
         for (key, value) in written.entries()?.iter().filter(|(key, _)| !key.starts_with("x-")) {
             *content.slot(key) = value.clone();
         }
 
         variables::interpolate(&mut content, self.variables, self.report);
+
+        // `service` does its own interpolation, so it starts from the service as written. A second
+        // interpolation would expand a `$` that the user has escaped.
         for (name, service) in written.entries_at("services")? {
             let extends_depth = 0;
             *content.slot("services").slot(name) = self.service(written, service, extends_depth)?;
         }
 
         // The included projects come first, so that the document's own content overrides them.
-        let mut root = written.with_keys(&[]);
+        let mut root = empty_mapping;
         for entry in content.remove("include").unwrap_or_default().items()? {
             let included = self.included(entry)?;
             let conflicts = |(name, service): &&(String, Node)| {
@@ -220,6 +224,7 @@ impl<'a> Reader<'a> {
             }
 
             merge(&mut root, included);
+            // Merging can grow a list or mapping beyond the size limit.
             check_shape(&root)?;
         }
 
@@ -230,18 +235,22 @@ impl<'a> Reader<'a> {
     /// Reads one service of a Compose document and resolves its `extends` chain. `depth` is the
     /// number of `extends` that have been followed so far.
     fn service(&mut self, document: &Node, written: &Node, depth: usize) -> Result<Node> {
+        // A base service is copied for each service that extends it, so every copy counts against
+        // the project's size budget.
         self.inputs.budget.spend_on(written)?;
         let mut service = written.clone();
         variables::interpolate(&mut service, self.variables, self.report);
 
-        // After an error, a value may still have a variable such as `${A:-b}`, which the short
-        // syntax would split at its colon.
+        // Rewrite short syntax such as `80:80` into mappings, unless an error has been reported. A
+        // value may then still contain a variable such as `${A:-b}`, which would be split at its
+        // colon.
         if self.report.is_ok() {
             long_syntax::rewrite(&mut service, self.report);
         }
 
         self.inherit_variables(&mut service);
         let Some(extends) = service.remove("extends") else { return Ok(service) };
+        // After an error, `extends` may be neither interpolated nor rewritten, so don't follow it.
         if !self.report.is_ok() {
             return Ok(service);
         }

@@ -183,12 +183,14 @@ impl LeaderDiscovery {
             let channel = self.channel(&scheduler)?;
             let mut attached =
                 request_session(&scheduler, channel.clone(), &hello, attempt_timeout).await;
-            // This node may be cut off from the leader while the follower isn't.
+            // This node may be cut off from the leader while the follower isn't. So if the leader
+            // is unreachable, try again through a local address that the follower relays to the
+            // leader.
             if attached.as_ref().is_err_and(DiscoveryError::is_unreachable)
                 && let Some(follower) = follower
-                && let Ok(relay) = relay::open(follower).await
+                && let Ok(relay_address) = relay::open(follower).await
             {
-                let relayed = self.connect(&relay.to_string())?;
+                let relayed = self.connect(&relay_address.to_string())?;
                 attached = request_session(&scheduler, relayed, &hello, attempt_timeout).await;
             }
 

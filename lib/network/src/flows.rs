@@ -299,8 +299,9 @@ impl Conntrack {
 
         match flow.transport {
             Transport::Tcp => {
-                // Turn off window tracking in both directions. The attribute has two bytes: the
-                // flags, and the mask of those to set.
+                // This node sees only one direction of the connection, so turn off conntrack's
+                // checks of the TCP window. The attribute has two bytes: the flags, and the mask of
+                // those to set.
                 let liberal =
                     |side| ProtoInfoTCP::Other(DefaultNla::new(side, vec![LIBERAL, LIBERAL]));
                 let info = vec![
@@ -471,7 +472,8 @@ impl ConntrackEntry {
 
         // The gateway is the node that performs the NAT.
         let gateway = if has_remote_gateway {
-            // The mark has the gateway's three low bytes. The top byte is the same on all nodes.
+            // The mark has only the three low bytes of the gateway's overlay address. All nodes'
+            // addresses have the same top byte, so take it from this node's.
             let top_byte = u32::from(this_node) & GATEWAY_MARK_MASK;
             Ipv4Addr::from(top_byte | (self.mark & !GATEWAY_MARK_MASK))
         } else {

@@ -269,8 +269,8 @@ impl Netlink {
             self.handle.route().add(route.table_id(table).build()).replace().execute().await;
         added.map_err(LinkError::of("add a route to table", &table.to_string()))?;
 
-        // Look for an existing rule first: the kernel wouldn't refuse a duplicate, but add it with
-        // the next free priority.
+        // Look for an existing rule first. We give the rule no priority, so the kernel wouldn't
+        // refuse a duplicate, but add it with the next free priority.
         let rules = self.dump(|handle| handle.rule().get(rtnetlink::IpVersion::V4).execute()).await;
         let rules = rules.map_err(LinkError::of("list", "routing rules"))?;
         if rules.iter().any(|rule| rule.attributes.contains(&RuleAttribute::Table(table))) {

@@ -168,6 +168,7 @@ impl NodeNetwork {
             remote_endpoints: Mutex::default(),
             veth_changes: watch::Sender::default(),
         };
+        // After a restart, the kernel still has the previous agent process's forwarding entries.
         network.adopt_forwarding().await?;
 
         Ok(network)
@@ -298,9 +299,12 @@ async fn ensure_links(
     spec: &NodeSpec,
     mtu: u32,
 ) -> Result<NodeLinks, LinkError> {
+    // The void bridge stays down, so it passes no traffic for the links attached to it.
     let void = BridgeSpec { name: VOID_BRIDGE, mac: None, addresses: Vec::new(), mtu, up: false };
     let void = bridge::ensure_bridge(netlink, &void).await?;
 
+    // The main bridge connects the tasks. It has the node's overlay address, and the address at
+    // which the tasks reach the DNS resolver.
     let mac = Some(Mac::of(spec.overlay.addr()));
     let addresses = vec![spec.overlay, Ipv4Net::new_assert(spec.resolver, 32)];
     let main = BridgeSpec { name: BRIDGE, mac, addresses, mtu, up: true };

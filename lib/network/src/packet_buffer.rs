@@ -163,6 +163,8 @@ impl NodeNetwork {
         let tunnel = self.links.tunnel;
         let mut released = ReleaseStats::default();
 
+        // Registering lets a migration back to this node cancel the relay. An error is returned
+        // only after the cleanup below.
         let relayed = match self.register_relay(address, node, &migrated_back).await {
             Ok(()) => tokio::select! {
                 // The relay ends only on an error. Cancel-safe: it holds no frame while it waits.

@@ -53,7 +53,8 @@ pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Erro
     let rest =
         if route.call.is_client_streaming() { rest.boxed() } else { stream::empty().boxed() };
 
-    // The subprotocols may have a token, which only the server in front of this crate needs.
+    // A client may pass its bearer token as a subprotocol. The server in front of this crate has
+    // already seen it, so remove the header instead of passing the token on to the handler.
     call.head.headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
     let responses = call.start(first, rest).await?;
     let upgrade = upgrade

@@ -20,6 +20,7 @@ static STARTED: LazyLock<SystemTime> = LazyLock::new(SystemTime::now);
 /// Sends logs to stderr, or with `DRAY_LOG=journald` to journald as structured records. `RUST_LOG`
 /// overrides `default_filter`. Call once, at startup.
 pub fn install(default_filter: &str) {
+    // Record the process's start time now, for the metrics to report later.
     LazyLock::force(&STARTED);
     let filter =
         EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
@@ -36,7 +37,8 @@ pub fn install(default_filter: &str) {
     let is_debugging = filter.max_level_hint() >= Some(LevelFilter::DEBUG);
     let span_events = if is_debugging { FmtSpan::CLOSE } else { FmtSpan::NONE };
 
-    // A write error, such as a full disk, would be reported to stderr too, which would panic.
+    // Turn off `log_internal_errors`: it would report a failed write, as on a full disk, to the
+    // same stderr, and panic when that write fails too.
     let text = fmt::layer()
         .with_writer(stderr)
         .with_ansi(stderr().is_terminal())

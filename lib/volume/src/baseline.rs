@@ -6,6 +6,7 @@
 //! all blocks that have data:      a new link, seed, { start, end, a checksum per block }..., 0, 0
 //! ```
 //!
+//! A *link* identifies a pair of copies whose writes have been tracked since they were compared.
 //! Checksums are compared as they arrive, so both nodes read their disks at the same time.
 
 use std::fs::File;
@@ -61,9 +62,10 @@ pub(crate) fn write_checksums(
 ) -> Result<(), VolumeIoError> {
     let send_failed = || failed("send the checksums of", path);
     let (image, size_bytes) = open(path)?;
-    // A loop device may have written past the cache.
+    // A loop device's writes may have bypassed the page cache, so drop the stale pages from it.
     drop_page_cache(&image, path)?;
 
+    // The default key is random. The sender needs its seed to compute comparable checksums.
     let key = ChecksumKey::default();
     write_words(out, [link.0, key.seed()]).map_err(send_failed())?;
 
@@ -113,6 +115,7 @@ impl<'a> BaselineReader<'a> {
         mut on_read: impl FnMut(StreamRecord<'_>),
     ) -> Result<BlockSet, VolumeIoError> {
         let key = ChecksumKey::from_seed(self.read_word()?);
+        // A loop device's writes may have bypassed the page cache, so drop the stale pages from it.
         drop_page_cache(image, self.path)?;
 
         let all_blocks = BlockSet::full(size_bytes);

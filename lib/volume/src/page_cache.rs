@@ -1,7 +1,9 @@
 //! Lists what is cached of a volume's files, so that another node can read the same into its page
 //! cache.
 //!
-//! Both are hints: whatever can't be opened is skipped. Access times stay as they are.
+//! The list is only a hint, so both listing and reading skip whatever can't be opened. Neither
+//! changes access times. Files are listed in *parts* of `PART_PAGES` pages, not page by page,
+//! because many small reads would take longer than a few large ones.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -46,11 +48,12 @@ pub fn list_cached(
         && let Some(path) = pending.pop()
     {
         // `CACHED` opens only paths that are in the kernel's directory cache. Any other file has
-        // hardly been used.
+        // hardly been used, so it is skipped.
         let Ok((file, metadata)) = open(&root, &path, ResolveFlags::CACHED) else { continue };
 
         if metadata.is_dir() {
             for name in names(file) {
+                // Bound the memory that the paths take, by leaving out those beyond the limit.
                 listing_bytes += path.len() + name.len() + size_of::<String>();
                 if listing_bytes > LISTING_BYTES_MAX {
                     break;
@@ -156,7 +159,8 @@ fn cached_ranges(
             let start = end;
             end += part.len() as u64 * BLOCK_BYTES;
 
-            // A page is cached if its lowest bit is set. A part needs a quarter of its pages.
+            // mincore(2) returns a byte per page, whose lowest bit is set if the page is cached.
+            // The whole part counts as cached if at least a quarter of its pages are.
             let cached_pages = part.iter().filter(|page| **page & 1 != 0).count();
             if 4 * cached_pages < part.len() {
                 continue;

@@ -5,6 +5,10 @@
 //! changed blocks, of which only the last requires the freeze. The replica switches to the snapshot
 //! once all rounds are on disk and the snapshots of all of the task's volumes (its consistency
 //! group) are committed together.
+//!
+//! A *session* is the transfer from one sender. The replica and a sender share a *link* if both
+//! have tracked their writes since they last compared their blocks, so that they can find their
+//! differences without reading the volume ([`crate::link`]).
 
 use std::io::{Read, Write};
 use std::ops::Range;
@@ -135,9 +139,9 @@ impl LocalReplica {
         Ok(())
     }
 
-    /// Undoes any incomplete snapshot, and writes the baseline for [`BlockSender::resync`]. That
-    /// reads the whole image, unless this replica is the other end of the sender's
-    /// [`BlockSender::link`].
+    /// Undoes any incomplete snapshot, and starts a session. Writes to `out` the baseline, which
+    /// tells [`BlockSender::resync`] what this replica already has. Writing the baseline reads the
+    /// whole image, unless this replica shares the sender's [`BlockSender::link`].
     ///
     /// Call this before each sender's first round, and after any error.
     ///
@@ -151,8 +155,9 @@ impl LocalReplica {
     ) -> Result<(), VolumeReplicaError> {
         self.reset()?;
 
-        // Two copies share a link if their writes have been tracked since they were last compared.
-        // The blocks written here then suffice. Otherwise, a full comparison starts a new link.
+        // With a shared link, the sender needs only the list of blocks that were written here since
+        // the last commit. Otherwise it needs the checksums of all blocks, and that comparison
+        // starts a new link.
         let replica_link = self.link.lock().id;
         let session_link = if let Some(link) = sender_link
             && replica_link == Some(link)
@@ -257,6 +262,7 @@ impl LocalReplica {
 
     /// Syncs and commits the group's snapshots. On an error, the caller must reset the replicas.
     fn try_commit(group: &mut [LocalReplica]) -> Result<(), VolumeReplicaError> {
+        // Holes are ranges that the new snapshot has zeroed. They are punched only by the commit.
         let pending_holes =
             group.iter_mut().map(Self::sync_snapshot).collect::<Result<Vec<_>, _>>()?;
 
@@ -272,8 +278,9 @@ impl LocalReplica {
             return group.iter_mut().try_for_each(Self::finish_commit);
         }
 
-        // Two phases: each replica is prepared to count as committed once the record exists, so
-        // writing the record commits them all.
+        // Commit in two phases. First point each replica to a commit record, a file that doesn't
+        // exist yet. Crash recovery keeps a replica's new snapshot only if that file exists, so
+        // creating the file commits all replicas at once.
         let record = group[0].files.new_commit_record_path()?;
         for (replica, holes) in group.iter().zip(&pending_holes) {
             replica.files.prepare(holes, &record)?;
@@ -325,8 +332,8 @@ impl LocalReplica {
             return Err(VolumeReplicaError::NotStarted { image });
         };
 
-        // If something else has written to the image, the tracked writes are incomplete, which ends
-        // the link to the sender.
+        // If another program has written to the image, our list of written blocks is incomplete.
+        // Drop the link, so that the next session compares checksums.
         let result = if self.is_modified_by_others() {
             self.link.lock().id = None;
             Err(VolumeReplicaError::Modified { image })

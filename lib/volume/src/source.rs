@@ -196,8 +196,13 @@ impl BlockSender {
         self.link.map(|link| link.id)
     }
 
-    /// Restarts the transfer from the `baseline` of [`crate::LocalReplica::start_resync`]. The next
-    /// round is number 0, and has only the blocks that may differ.
+    /// Restarts the transfer from the `baseline` of [`crate::LocalReplica::start_resync`], in which
+    /// the replica says what it has. The next round is number 0, and has only the blocks that may
+    /// differ.
+    ///
+    /// The two copies have a *link* if the writes to both have been tracked since they were last
+    /// compared. The baseline then names that link and lists the blocks that have changed on the
+    /// replica. Otherwise it has the ID of a new link, and a checksum of each block.
     ///
     /// # Errors
     /// Fails if the baseline is invalid, or on I/O errors.
@@ -210,8 +215,8 @@ impl BlockSender {
         if let Some(link) = self.link
             && link.id == id
         {
-            // The replica is still linked to this sender, so the copies differ only where it has
-            // diverged, or has undone what was sent.
+            // The link still holds. Besides the blocks that are already dirty, resend those that
+            // have changed on the replica, and those that were sent but that it may have undone.
             self.dirty.merge(&baseline.diverged(link.size_bytes)?);
             self.dirty.merge(&self.unconfirmed);
         } else {
@@ -228,7 +233,8 @@ impl BlockSender {
             self.link = Some(Link { id, size_bytes, is_inherited: false });
         }
 
-        // The replica may have anything in the dirty blocks.
+        // The replica may have anything in the dirty blocks, so the checksums of what was sent no
+        // longer describe them.
         self.sent.forget(&self.dirty);
         self.rounds = 0;
         self.poisoned = false;

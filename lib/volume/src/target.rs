@@ -97,6 +97,7 @@ impl BlockReceiver {
 
         let mut records = RecordReader::new(round);
         self.start_round(records.next()?)?;
+        // The end record says whether this was the final round, which completes the image.
         self.complete = loop {
             match records.next()? {
                 StreamRecord::Start { .. } => return invalid_stream("duplicate start record"),
@@ -171,15 +172,18 @@ impl BlockReceiver {
             return Err(ApplyError::TooLarge { size_bytes, max_bytes });
         }
 
-        // A volume never shrinks, but an old copy may be too long, so the first round may cut it.
-        // If the copy holds a snapshot (it has an undo log), it may be cut only to the volume's
-        // full size: a truncated volume must not replace the snapshot.
+        // A volume never shrinks. But the transfer may start from an old image that is too long, so
+        // the first round may cut the image. An image with an undo log is a replica's last good
+        // snapshot, which a truncated volume must not replace, so it may be cut only to the
+        // volume's full size, `max_bytes`.
         let excess = size_bytes..self.image.size_bytes();
         let may_shrink = round == 0 && (self.undo.is_none() || size_bytes == max_bytes);
         let shrinks = !excess.is_empty();
         if (shrinks && !may_shrink) || !size_bytes.is_multiple_of(BLOCK_BYTES) {
             return invalid_stream("volume size is unaligned or has shrunk");
         }
+
+        // Save the blocks that are about to be cut off, so that the snapshot can be restored.
         if let Some(undo) = &mut self.undo {
             undo.save(&self.image, BlockSet::from_iter([excess]))?;
         }

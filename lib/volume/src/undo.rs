@@ -5,7 +5,8 @@
 //! punched after the commit instead, or deleting a large file would need that much space for the
 //! log.
 //!
-//! The log is a round of [`crate::stream`] without an end.
+//! The log has the format of one round of [`crate::stream`]: a `Start` record followed by the saved
+//! blocks, but no record that ends the round.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter};
@@ -56,7 +57,9 @@ pub(crate) fn roll_back(log: &Path, image: &Path) -> Result<(), VolumeIoError> {
 impl UndoLog {
     /// Creates an empty undo log for `image`, which durably records the image's current size.
     pub(crate) fn create(path: &Path, image: &ImageWriter) -> Result<Self, VolumeIoError> {
-        // A loop device may have written past the cache.
+        // The log saves old blocks by reading them from the image. A loop device may have written
+        // to the image without going through the page cache, so drop the cached pages, which may be
+        // stale.
         drop_page_cache(image.file(), image.path())?;
 
         let file = File::options().append(true).create_new(true).mode(0o600).open(path);

@@ -344,8 +344,9 @@ impl PrecopyController {
             }
         }
 
-        // A round makes progress if what remains takes clearly less time to send than it did
-        // before, and than the task took to dirty it. `dirtied_in` is zero if that is unknown.
+        // A round makes progress if sending what remains takes clearly less time than two things:
+        // sending what remained after the previous round (`has_shrunk`), and the time in which the
+        // task dirtied it (`keeps_up`). `dirtied_in` is zero if that time is unknown.
         let keeps_up =
             measured.dirtied_in.is_zero() || remaining < measured.dirtied_in * SHRINK_PERCENT / 100;
         let has_shrunk = remaining <= previous * SHRINK_PERCENT / 100;
@@ -363,8 +364,10 @@ impl PrecopyController {
         measured: &RoundMeasurement,
         estimate: &FreezeEstimate,
     ) -> ActionWithReason {
-        // Throttling takes a while to show its effect on files, so wait between its steps. The
-        // first wait starts with the first round that made no progress.
+        // A recently written file is read again even if it hasn't changed since, so throttling
+        // shows its effect on files only after a delay. If most of what remains is files, therefore
+        // wait between throttling steps. The first wait starts with the first round that made no
+        // progress.
         let waiting_since = self.stepped_at.unwrap_or(measured.elapsed);
         self.stepped_at = Some(waiting_since);
 

@@ -233,6 +233,8 @@ impl ProbeResults {
                     state.failures = state.failures.saturating_add(1);
                 }
 
+                // Keep the first of several failures with the same summary. An exec probe's output
+                // may differ each time, which must not count as a new reason for being unready.
                 let is_new_reason =
                     state.failure.as_ref().is_none_or(|last| last.summary != failure.summary);
                 if is_new_reason {

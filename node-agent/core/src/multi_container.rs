@@ -119,13 +119,15 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
 
     let must_restart = own_mode.unwrap_or(policy.mode).restarts(has_failed);
     if !must_restart {
-        // Without a mode of its own, a sidecar that fails for good fails the task.
+        // The sidecar stays exited. If it is under the task's restart mode and has exited with an
+        // error, the task fails with it. Otherwise the task continues without the sidecar.
         if own_mode.is_none() && !exit.success() {
             return None;
         }
         return Some(ExitedContainer { exit, restart: None, is_complete: false });
     }
-    // The sidecar must restart, but the task's policy only restarts the task as a whole.
+    // The sidecar must restart. If the task's policy applies and only restarts the task as a whole,
+    // the task has to terminate for that.
     if own_mode.is_none() && !restarts_separately(policy) {
         return None;
     }

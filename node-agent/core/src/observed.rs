@@ -316,7 +316,8 @@ impl ObservedState {
             InstanceEvent::StopFailed { message } if instance.stage == InstanceStage::Stopping => {
                 mark_failed(instance, message, now_ms)
             }
-            // The container may have exited in the meantime.
+            // The instance has left `Stopping`, for example because the container has exited in the
+            // meantime, so the failure no longer matters.
             InstanceEvent::StopFailed { .. } => {}
             InstanceEvent::Removed => drop(self.instances.remove(id)),
             InstanceEvent::RemoveFailed { message } => mark_failed(instance, message, now_ms),
@@ -423,7 +424,10 @@ fn mark_running(instance: &mut Instance, now_ms: u64) {
 }
 
 /// Records a container's exit and, depending on the stage, moves the instance to `Exited`. `stable`
-/// says whether the run was long enough to reset the restart backoff.
+/// says whether the container ran long enough to reset the restart backoff.
+///
+/// A *worker* is an operation in progress on the instance, such as a start or a dump. It ends with
+/// an event of its own, which usually sets the next stage.
 fn record_exit(
     instance: &mut Instance,
     exit: Exit,
@@ -443,7 +447,8 @@ fn record_exit(
         | InstanceStage::Frozen
         | InstanceStage::Retained
         | InstanceStage::Held => true,
-        // The worker's success will leave the stage alone, now that `exited` is set.
+        // A worker is resuming the container. Its success won't enter `Running` now that `exited`
+        // is set, so the stage must change here.
         InstanceStage::Thawing | InstanceStage::Releasing => true,
         // A worker is busy with the instance, and its event sets the next stage.
         InstanceStage::Starting

@@ -1,5 +1,9 @@
 //! Compares the node's assignment (desired state) with the observed state and decides the next
 //! action for each task instance. Has no side effects, so it is safe to call at any time.
+//!
+//! An *instance* is a task at one epoch on this node, and `have` is always its observed state. A
+//! *worker* is the background job that carries out an action. `Next::Settled` means that there is
+//! nothing to do until the assignment or the observed state changes.
 
 mod started;
 
@@ -198,7 +202,9 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
         };
     }
 
-    // This node doesn't own the instance, so only a migration can need it.
+    // This node doesn't own the instance, so only a migration can need it: as the frozen original
+    // on the source after the commit (`Retain`), or as the incoming instance on the target before
+    // the commit (`Hold`).
     if assignment.migrations.values().any(|migration| must_retain(migration, id)) {
         return Goal::Retain;
     }
@@ -268,13 +274,14 @@ fn act(action: InstanceAction) -> Next {
 /// `have` is `None` if the instance doesn't exist on this node.
 fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
     match (goal, have) {
-        // Only one worker operates on an instance at a time, so the owner waits for one that is
-        // pausing or unpausing it.
+        // Only one worker operates on an instance at a time, so running or stopping the task has to
+        // wait for a worker that is pausing or unpausing it.
         (
             Goal::Run(..) | Goal::Stop(_),
             Some(Instance { pause: PauseState::Pausing | PauseState::Unpausing, .. }),
         ) => Next::Settled,
-        // A sidecar's worker may finish while the task is to keep running. Otherwise it must yield.
+        // A worker is stopping or starting a sidecar. Let it finish if the task is to keep running.
+        // In every other case, cancel it to make way for the next action.
         (Goal::Run(..), Some(have))
             if have.sidecar_busy && have.stage == InstanceStage::Running =>
         {
@@ -309,7 +316,7 @@ fn keep_running(
     have: &Instance,
     now_ms: u64,
 ) -> Next {
-    let is_dump_wanted = request.is_some_and(|request| request.is_started_on(have));
+    let is_requested_dump_started = request.is_some_and(|request| request.is_started_on(have));
     match have.stage {
         InstanceStage::Running => reconcile_running(task, request, have, now_ms),
         InstanceStage::Exited | InstanceStage::Failed => restart(task, have, now_ms),
@@ -322,12 +329,15 @@ fn keep_running(
         // The task has migrated away from this instance. An epoch is never reused, so the instance
         // can't run again.
         InstanceStage::Retained => act(InstanceAction::Remove),
-        // The migration was committed to this node, but the restored (or pending) container is
-        // lost.
+        // The migration was committed to this node, but the container that it should have restored
+        // is lost. So the task starts afresh.
         InstanceStage::Waiting | InstanceStage::Broken => {
             act(InstanceAction::Start(restart_assignment(task, have)))
         }
-        InstanceStage::Copying | InstanceStage::Freezing if !is_dump_wanted => cancel(have),
+        // The worker is dumping the task for a migration or checkpoint that is no longer requested.
+        InstanceStage::Copying | InstanceStage::Freezing if !is_requested_dump_started => {
+            cancel(have)
+        }
         // Wait for the worker, or for the shim to respond.
         InstanceStage::Starting
         | InstanceStage::Stopping
@@ -349,17 +359,20 @@ fn reconcile_running(
     have: &Instance,
     now_ms: u64,
 ) -> Next {
-    // A pause applies only to the run that it was requested for. The leader may not know yet that
-    // the paused container exited and was restarted.
+    // A pause applies only to the container that was running when it was requested. If this node
+    // has counted more restarts than the assignment shows, that container has exited and been
+    // replaced, and the leader doesn't know yet.
     let should_pause = task.paused && have.restarts <= task.restarts;
     if have.pause == PauseState::On {
         return if should_pause { Next::Settled } else { act(InstanceAction::Unpause) };
     }
+    // `filling` means that pages are still being copied into a restored container. A pause waits
+    // until that is done.
     if should_pause && !have.filling {
         return act(InstanceAction::Pause);
     }
 
-    // An unhealthy container is restarted once it has exited.
+    // Stop an unhealthy container. It is restarted like any other once it has exited.
     if have.health.is_unhealthy() {
         return act(stop(task));
     }
@@ -495,11 +508,12 @@ fn hold(migration: &MigrationAssignment, have: &Instance) -> Next {
 }
 
 /// On the source of a committed migration, keeps the container frozen until the target has fetched
-/// its post-copy memory. The background task that sent the rest of the state is not canceled: it is
-/// about to finish.
+/// its post-copy memory.
 fn retain(have: &Instance) -> Next {
     match have.stage {
         InstanceStage::Frozen => act(InstanceAction::Retain),
+        // `Copying` and `Freezing` mean that the worker that sent the task hasn't ended yet. It is
+        // about to, so it isn't canceled. An unresponsive shim may still have a frozen container.
         InstanceStage::Unresponsive
         | InstanceStage::Retained
         | InstanceStage::Copying

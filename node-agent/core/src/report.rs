@@ -144,24 +144,25 @@ fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
     // leftovers can look like a failure.
     let ignores_instance = task.finished && task.desired != DesiredState::Stop;
     match observed.instances.get(&task.instance()) {
-        Some(have) if !ignores_instance => instance_report(task, have),
+        Some(instance) if !ignores_instance => instance_report(task, instance),
         Some(_) | None => report_without_instance(task),
     }
 }
 
-/// Reports the status of an assigned task from its instance on this node, `have`.
-fn instance_report(task: &TaskAssignment, have: &Instance) -> TaskReport {
-    let phase = phase(task, have);
+/// Reports the status of an assigned task from its instance on this node.
+fn instance_report(task: &TaskAssignment, instance: &Instance) -> TaskReport {
+    let phase = phase(task, instance);
     let is_running = phase == TaskPhase::Running;
     let awaits_retry = matches!(phase, TaskPhase::BackOff | TaskPhase::Failed)
         && task.desired == DesiredState::Run;
 
-    let paused = have.stage == InstanceStage::Running
-        && matches!(have.pause, PauseState::On | PauseState::Unpausing);
+    // A task counts as paused once the freeze is complete, and until the thaw is complete.
+    let paused = instance.stage == InstanceStage::Running
+        && matches!(instance.pause, PauseState::On | PauseState::Unpausing);
     let unready_reason = if paused {
         Some("paused by a user")
     } else if is_running {
-        have.health.unready_reason()
+        instance.health.unready_reason()
     } else {
         None
     };
@@ -172,24 +173,26 @@ fn instance_report(task: &TaskAssignment, have: &Instance) -> TaskReport {
         phase,
         message: match unready_reason {
             Some(reason) => reason.to_owned(),
-            None => message(have),
+            None => message(instance),
         },
-        restarts: have.restart_count(task),
-        last_exit: have.last_exit,
-        since_ms: have.since_ms,
+        restarts: instance.restart_count(task),
+        last_exit: instance.last_exit,
+        since_ms: instance.since_ms,
         paused,
         unready: unready_reason.is_some(),
-        transfer_phase: transfer_phase(have.stage),
-        retry_ms: if awaits_retry { have.retry_ms(task) } else { 0 },
-        containers: have.containers.clone(),
+        transfer_phase: transfer_phase(instance.stage),
+        retry_ms: if awaits_retry { instance.retry_ms(task) } else { 0 },
+        containers: instance.containers.clone(),
         migratability: if is_running {
-            have.migratability.clone()
+            instance.migratability.clone()
         } else {
             Migratability::default()
         },
     }
 }
 
+/// Reports an assigned task that has no instance on this node, or whose instance no longer matters
+/// because the task has finished for good. A task that should run is about to be started.
 fn report_without_instance(task: &TaskAssignment) -> TaskReport {
     let phase = match task.desired {
         DesiredState::Run if task.finished => TaskPhase::Exited,
@@ -214,6 +217,8 @@ fn report_without_instance(task: &TaskAssignment) -> TaskReport {
     }
 }
 
+/// Returns how a migration or a checkpoint affects a container in this stage. A container counts as
+/// frozen from the start of the freeze until it runs again, on the source and on the target.
 fn transfer_phase(stage: InstanceStage) -> TransferPhase {
     match stage {
         InstanceStage::Copying => TransferPhase::Copying,
@@ -237,25 +242,25 @@ fn transfer_phase(stage: InstanceStage) -> TransferPhase {
     }
 }
 
-fn message(have: &Instance) -> String {
-    if have.stage == InstanceStage::Running && have.filling {
+fn message(instance: &Instance) -> String {
+    if instance.stage == InstanceStage::Running && instance.filling {
         return "running, but memory is still being filled in; the task can't migrate until that \
                 completes"
             .into();
     }
 
     if let (InstanceStage::Stopping, HealthStatus::Unhealthy { reason }) =
-        (have.stage, &have.health)
+        (instance.stage, &instance.health)
     {
         return reason.clone();
     }
 
-    have.message.clone()
+    instance.message.clone()
 }
 
 /// Translates the stage of a task's instance to the phase that the scheduler and users see.
-fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
-    match have.stage {
+fn phase(task: &TaskAssignment, instance: &Instance) -> TaskPhase {
+    match instance.stage {
         // On `Unknown`, the scheduler keeps the task's previous status.
         InstanceStage::Unresponsive => TaskPhase::Unknown,
         InstanceStage::Starting
@@ -265,7 +270,7 @@ fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
         | InstanceStage::Broken => TaskPhase::Preparing,
         // Restored from a checkpoint, but yet to run. Reporting `Running` would tell the scheduler
         // that the checkpoint is no longer needed.
-        InstanceStage::Held | InstanceStage::Releasing if have.needs_restore(task) => {
+        InstanceStage::Held | InstanceStage::Releasing if instance.needs_restore(task) => {
             TaskPhase::Preparing
         }
         InstanceStage::Running
@@ -279,7 +284,7 @@ fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
         InstanceStage::Stopping | InstanceStage::Removing => TaskPhase::Stopping,
         InstanceStage::Failed => TaskPhase::Failed,
         InstanceStage::Exited if task.desired == DesiredState::Stop => TaskPhase::Stopping,
-        InstanceStage::Exited if have.needs_restart(task) => TaskPhase::BackOff,
+        InstanceStage::Exited if instance.needs_restart(task) => TaskPhase::BackOff,
         InstanceStage::Exited => TaskPhase::Exited,
     }
 }
@@ -303,13 +308,13 @@ fn checkpoint_report(
 ) -> Option<CheckpointReport> {
     let CheckpointAction::Take { epoch, .. } = assigned.action else { return None };
     let id = InstanceId { task: assigned.subject.task.clone(), epoch };
-    let have = observed.instances.get(&id);
-    let outcome = have
-        .and_then(|have| have.capture.as_ref())
+    let instance = observed.instances.get(&id);
+    let outcome = instance
+        .and_then(|instance| instance.capture.as_ref())
         .filter(|capture| capture.checkpoint == assigned.checkpoint)
         .and_then(|capture| capture.outcome.clone());
 
-    let event = match (outcome, have.map(|have| have.stage)) {
+    let event = match (outcome, instance.map(|instance| instance.stage)) {
         (Some(Ok((file, stats))), _) => CheckpointEvent::Taken { file, stats },
         (Some(Err(failure)), _) => CheckpointEvent::Failed { failure },
         (None, None | Some(InstanceStage::Exited | InstanceStage::Failed)) => {
@@ -334,19 +339,19 @@ fn source_milestone(
     // The assignment carries the target's epoch, which is one higher than the source's.
     let epoch = dray_model::Epoch(migration.task.epoch.0.saturating_sub(1));
     let id = InstanceId { task: migration.task.task.clone(), epoch };
-    let have = observed.instances.get(&id);
+    let instance = observed.instances.get(&id);
     // After the commit, all that is left for the source is to remove its instance.
     if migration.phase >= MigrationPhase::Committed {
-        return match have {
+        return match instance {
             Some(_) => None,
             None => Some((Milestone::Cleaned, MigrationStats::default())),
         };
     }
 
-    let Some(have) = have else { return failed("the container no longer exists") };
+    let Some(instance) = instance else { return failed("the container no longer exists") };
     // `None` until this agent process has started to send the instance for this migration.
-    let local = have.local_migration(migration.migration);
-    match (have.stage, local) {
+    let local = instance.local_migration(migration.migration);
+    match (instance.stage, local) {
         (_, Some(LocalMigration { failure: Some(failure), stats, .. })) => {
             Some((Milestone::Failed { failure: failure.clone() }, stats.clone()))
         }
@@ -358,7 +363,9 @@ fn source_milestone(
             Some((milestone, local.stats.clone()))
         }
         (InstanceStage::Exited | InstanceStage::Failed, _) => failed("the container isn't running"),
-        (InstanceStage::Frozen, None) if have.may_be_frozen_for(migration) => {
+        // The container is frozen, but this agent process didn't freeze it. The transfer has ended
+        // with the previous process.
+        (InstanceStage::Frozen, None) if instance.may_be_frozen_for(migration) => {
             failed("the source node's agent restarted during the migration")
         }
         (
@@ -387,15 +394,15 @@ fn source_milestone(
 /// once a post-copy has delivered all memory.
 fn committed_milestone(
     migration: &MigrationAssignment,
-    have: Option<&Instance>,
+    instance: Option<&Instance>,
 ) -> Option<Milestone> {
-    let have = have?;
-    let ran = has_run(have.stage);
+    let instance = instance?;
+    let ran = has_run(instance.stage);
     if ran && migration.phase == MigrationPhase::Committed {
         return Some(Milestone::Resumed);
     }
-    let ended = ran || have.stage == InstanceStage::Failed;
-    (ended && !have.filling && migration.params.is_postcopy()).then_some(Milestone::Filled)
+    let ended = ran || instance.stage == InstanceStage::Failed;
+    (ended && !instance.filling && migration.params.is_postcopy()).then_some(Milestone::Filled)
 }
 
 /// Whether a container in this lifecycle stage has run on this node. `Running` isn't the only such
@@ -431,18 +438,20 @@ fn target_milestone(
     observed: &ObservedState,
 ) -> Option<(Milestone, MigrationStats)> {
     let id = migration.task.instance();
-    let have = observed.instances.get(&id);
-    let local = have.and_then(|have| have.local_migration(migration.migration));
+    let instance = observed.instances.get(&id);
+    let local = instance.and_then(|instance| instance.local_migration(migration.migration));
     if migration.phase >= MigrationPhase::Committed {
         // A restarted agent has no local migration state, but must still report the milestone.
         let stats = local.map(|local| local.stats.clone()).unwrap_or_default();
-        return committed_milestone(migration, have).map(|milestone| (milestone, stats));
+        return committed_milestone(migration, instance).map(|milestone| (milestone, stats));
     }
 
-    let (Some(have), Some(local)) = (have, local) else {
-        // After `Reserved`, this node has reported a prepared container, so having none means that
-        // it is lost. An unresponsive shim may still have it.
-        let is_unresponsive = have.is_some_and(|have| have.stage == InstanceStage::Unresponsive);
+    let (Some(instance), Some(local)) = (instance, local) else {
+        // This node has no container for the migration. In the phase `Reserved`, the container may
+        // be yet to be prepared. A later phase means that this node has reported it prepared, so
+        // the container is lost, unless an unresponsive shim still has it.
+        let is_unresponsive =
+            instance.is_some_and(|instance| instance.stage == InstanceStage::Unresponsive);
         if migration.phase > MigrationPhase::Reserved && !is_unresponsive {
             return failed("the target node lost the container it had prepared");
         }
@@ -452,7 +461,7 @@ fn target_milestone(
         return failed(failure.clone());
     }
 
-    match have.stage {
+    match instance.stage {
         InstanceStage::Waiting => Some((Milestone::Prepared, MigrationStats::default())),
         InstanceStage::Held => Some((Milestone::Restored, local.stats.clone())),
         InstanceStage::Starting

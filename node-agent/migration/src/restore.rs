@@ -155,8 +155,9 @@ pub fn prepare(
 
     let mut pid_namespace = None;
     if spec.shares == Some(SharedNamespaces::Processes) {
-        // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its
-        // own as a placeholder; `NamespaceJoiner` joins the real one.
+        // CRIU needs a PID namespace to join, but the one shared with the task's main container
+        // doesn't exist yet. Pass this process's namespace as a placeholder. `NamespaceJoiner`
+        // joins the real one during the restore.
         let own_namespace =
             fs::File::open("/proc/self/ns/pid").context("open /proc/self/ns/pid")?;
         pid_namespace =
@@ -171,7 +172,8 @@ pub fn prepare(
     let session = criu
         .start_jailed(environment, &binds)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
-    // This loads a BPF program, which would be slow during the freeze.
+    // Load the BPF program that lists memory mappings now. Loading it on first use would be slow,
+    // and would lengthen the freeze.
     vmas::prepare();
 
     Ok(PreparedRestore {
@@ -237,16 +239,23 @@ impl PreparedRestore {
     ) -> Result<RestoredContainer, RestoreError> {
         let mut manifest = DumpManifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
-        // The frozen original still holds its file locks, so the copy gets them later.
+        // With `shares_files`, the container is restored onto the very files that the frozen
+        // original still has open. The original holds their locks, so they are acquired only after
+        // the restore.
         if self.spec.shares_files {
             manifest.locks.clear();
             remove_shared_state(&self.spec)?;
         }
 
         let added_restrictions = self.patch_and_validate_images(&manifest)?;
+
+        // CRIU is already running and waits for its request. Give it the pre-copied memfds.
         let criu_pid = self.pid().cast_signed();
         let (memfds, seals) =
             memfds::hand_over(&self.spec, criu_pid, std::mem::take(&mut self.memfds))?;
+
+        // Work around two bugs of CRIU: it may give a child its parent's mapping of another file
+        // offset, and it hangs on a zombie whose session leader is a zombie too.
         separate_offsets(&self.spec.images)?;
         dray_criu::zombies::leave_dead_sessions(&self.spec.images)?;
 
@@ -281,8 +290,9 @@ impl PreparedRestore {
         &self,
         manifest: &DumpManifest,
     ) -> Result<BTreeSet<AddedRestriction>, RestoreError> {
-        // These patches concern files. They come before the validation, which then covers their
-        // results.
+        // Make the images use the pre-copied deleted files, keep CRIU from restoring one deleted
+        // file as several, and give each executable an open file that the kernel accepts. These
+        // patches come before the validation, so that it checks their results too.
         deleted::hand_over(&self.spec, &self.memfds)?;
         dray_criu::ghosts::merge_duplicates(&self.spec.images)?;
         dray_criu::executables::separate_from_paths(&self.spec.images)?;
@@ -296,6 +306,7 @@ impl PreparedRestore {
         if !is_x86_feature_detected!("xsave") {
             dray_criu::registers::remove_xsave(&self.spec.images)?;
         }
+        // Init starts as CRIU's child, so a parent-death signal would kill it when CRIU exits.
         clear_parent_death_signals(&self.spec.images)?;
 
         Ok(added_restrictions)

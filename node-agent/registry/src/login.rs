@@ -56,6 +56,9 @@ impl AuthChallenge {
 
     /// Parses one `WWW-Authenticate` header, preferring a bearer challenge to a basic one. Returns
     /// `None` if it has neither, or no valid URL of a token server.
+    ///
+    /// A bearer challenge becomes the URL from which to request a token. The URL asks for the
+    /// access that the caller needs (`scope`), and for any other scopes that the challenge names.
     fn parse(header: &str, scope: &str) -> Option<AuthChallenge> {
         let challenges = http_auth::parse_challenges(header).ok()?;
         let find = |scheme| {

@@ -207,10 +207,14 @@ fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
         }
     }
 
+    // The container's namespaces are gone, so create a user namespace with the same ID map. That
+    // has to come first, because a process in a chroot can't create one.
     let userns = bundle.idmap.map(idmap_namespace).transpose()?;
     let root = rootfs::clone_mount(&bundle.root_dir())?;
     fchdir(&root)?;
     chroot(".")?;
+    // Join the user namespace last, because that gives up the privileges on the host that cloning
+    // the mount needs.
     if let Some(userns) = &userns {
         setns(userns, CloneFlags::CLONE_NEWUSER)?;
     }

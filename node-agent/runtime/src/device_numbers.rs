@@ -108,8 +108,9 @@ impl DeviceNumbers {
 }
 
 impl Chooser<'_> {
-    /// Creates a file system with the minor number `minors[index]`, or with any if that one is
-    /// missing or taken. The other `minors` stay available.
+    /// Calls `create` so that the new file system gets the minor number `minors[index]`. Settles
+    /// for any number if `minors` has no such entry, or another file system has that number. The
+    /// other `minors` keep their placeholders, for later calls.
     pub(crate) fn create<E: From<OsError>>(
         &mut self,
         minors: &[u32],
@@ -119,9 +120,11 @@ impl Chooser<'_> {
         let Some(wanted) = minors.get(index) else { return create() };
 
         self.0.occupy(minors).context("occupy device numbers")?;
-        // If this process doesn't hold the number now, another file system has it.
+        // `occupy` has put a placeholder on every free number. So if `wanted` has none, another
+        // file system has it.
         if self.0.held.contains_key(wanted) {
-            // A released number may take a moment to become free, so this is worth retrying.
+            // Each attempt closes the placeholder and creates the file system. The kernel may take
+            // a moment to free the number, so occupy the free numbers again and retry.
             let deadline = Instant::now() + RELEASE_TIMEOUT;
             loop {
                 if let Some(mount) = self.try_create_with(*wanted, &create)? {
@@ -181,18 +184,22 @@ impl Pool {
         let wanted_range = || Some(*wanted.iter().min()?..=*wanted.iter().max()?);
         let Some(range) = self.reserved.clone().or_else(wanted_range) else { return Ok(()) };
 
-        // Each placeholder takes the lowest free number, but finding out which is slow. So below
-        // the range, they are created in batches, and only the one after each batch is checked. If
-        // that is still below the range, so is the batch.
+        // Each placeholder takes the lowest free number, but finding out which number it got is
+        // slow. So until the range is reached, create placeholders in batches, and identify only
+        // one more placeholder after each batch.
         let mut batch = Vec::new();
         loop {
             let newest_minor = self.identify_and_hold(placeholder()?, &range)?;
             if newest_minor < *range.start() {
+                // The previous batch was created earlier, so it is below the range too. Keep it
+                // without identifying it.
                 self.below.append(&mut batch);
                 batch = (0..BATCH).map(|_| placeholder()).collect::<io::Result<_>>()?;
                 continue;
             }
 
+            // The range has been reached, possibly within the last batch, so identify each of that
+            // batch's placeholders. From now on, the loop adds them one at a time.
             self.hold_batch(std::mem::take(&mut batch), &range)?;
             if newest_minor >= *range.end() {
                 return Ok(());

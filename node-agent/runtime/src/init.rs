@@ -110,9 +110,11 @@ impl Init<'_> {
         Ok(command.execute()?)
     }
 
-    /// Sets up the container and resolves its command. Returns `None` for a blank init, which has
-    /// no command, and for the main container of a multi-container task, whose command is resolved
-    /// at start because an init container may provide it.
+    /// Sets up the container, resolves its command, and reports to the shim that init is ready.
+    ///
+    /// Returns no command in two cases. A *blank* init has none: it only waits for a migration to
+    /// build the container's processes from it. The main container of a multi-container task
+    /// resolves its command only at start, because an init container may provide the program.
     fn set_up_container(&self, joiner: CgroupJoiner) -> Result<Option<ResolvedCommand>, Refusal> {
         become_session_leader().context("start a session")?;
         // Join the cgroup first, so that setup is charged to the container and the cgroup namespace
@@ -122,13 +124,13 @@ impl Init<'_> {
 
         let rootfs = self.receive_rootfs()?;
         if self.bundle.idmap.is_some() {
-            // Changing credentials clears the parent-death signal.
+            // Changing credentials clears the parent-death signal, so set it again.
             become_root()
                 .and_then(|()| set_pdeathsig(Signal::SIGKILL))
                 .context("switch to root in the user namespace")?;
         }
 
-        let masked = assemble::assemble(self.bundle, rootfs, self.program)?;
+        let masked_paths = assemble::assemble(self.bundle, rootfs, self.program)?;
         if let Some(name) = self.bundle.spec.hostname() {
             sethostname(name).context("set the hostname")?;
         }
@@ -147,7 +149,7 @@ impl Init<'_> {
 
         let master_fd = master.as_ref().map(AsFd::as_fd);
         self.channel
-            .send_with(&InitReport::Ready { masked }, master_fd.as_slice())
+            .send_with(&InitReport::Ready { masked: masked_paths }, master_fd.as_slice())
             .context("report to the container's shim")?;
         Ok(command)
     }

@@ -205,7 +205,8 @@ impl Shim {
             }
         }
 
-        // A waiter is about to delete the container, whose state then needn't reach the disk.
+        // Sync the container's state to disk before exiting. Skip that if a peer is waiting for the
+        // shutdown, because that peer is about to delete the container.
         if self.shutdown_waiters.is_empty() {
             self.sync_now();
         }
@@ -231,8 +232,12 @@ impl Shim {
         Ok(())
     }
 
-    /// Blocks until an event source is ready. The caller handles the result in reverse: output
-    /// before init's exit, and peers and subscribers from last to first.
+    /// Blocks until an event source is ready, and returns the events of all that are.
+    ///
+    /// The caller handles the events in reverse, so a source that is listed later here is handled
+    /// earlier. Output is thus read before init's exit is handled. Peers and subscribers are
+    /// handled from last to first, so that removing one doesn't shift the index of one that is
+    /// still to come.
     fn wait_for_events(&self) -> io::Result<Vec<PollEvent>> {
         let mut sources = vec![(PollEvent::Connection, self.listener.as_fd())];
         for (index, peer) in self.peers.iter().enumerate() {

@@ -15,8 +15,8 @@ pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)
     let flags =
         OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let master = openat(CWD, "/dev/pts/ptmx", flags, Mode::empty())?;
-    // The container's root user may have replaced the device node, which is also why it was opened
-    // without blocking. The real one has the numbers 5:2.
+    // The container's root user may have replaced the device node, for example with a FIFO. So the
+    // node was opened with `O_NONBLOCK`, and is now checked for the real one's numbers, 5:2.
     let stat = fstat(&master)?;
     let is_ptmx = FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice
         && (major(stat.st_rdev), minor(stat.st_rdev)) == (5, 2);
@@ -24,11 +24,12 @@ pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)
         return Err(io::Error::other("/dev/pts/ptmx is not the PTY multiplexer device"));
     }
 
+    // `O_NONBLOCK` was needed only for the open.
     rustix::io::ioctl_fionbio(&master, false)?;
     unlockpt(&master)?;
 
-    // `O_CLOEXEC` is set separately. Unlike open(2), this ioctl would keep it among the open file's
-    // flags, where a restore can't put it.
+    // Close-on-exec is set with a separate call. Unlike open(2), this ioctl would keep `O_CLOEXEC`
+    // among the open file's status flags, and a restore couldn't reproduce those flags.
     let slave = ioctl_tiocgptpeer(&master, OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
     rustix::io::fcntl_setfd(&slave, rustix::io::FdFlags::CLOEXEC)?;
     let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };

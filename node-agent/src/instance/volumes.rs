@@ -273,6 +273,7 @@ pub(crate) fn open_volumes(
     if task.volumes.is_empty() && mounts.is_empty() {
         return Ok(Vec::new());
     }
+    // Volumes that the task's other containers are using have been linked already.
     if contents != VolumeContents::InUse {
         link_volumes(machine, id, &task.volumes)?;
     }
@@ -285,6 +286,7 @@ pub(crate) fn open_volumes(
             }
             VolumeContents::InUse if local.is_mounted() => Ok(()),
             VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
+            // The contents have yet to arrive from another node, so there is nothing to mount.
             VolumeContents::Incoming => local.create_dirs(),
         };
 
@@ -342,7 +344,8 @@ fn mount_and_grow(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) ->
 fn grow_before_start(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
     match grow(local, volume.size_bytes) {
         Ok(()) => Ok(()),
-        // Some kernels don't support online resizing.
+        // Some kernels don't support online resizing, so resize the volume unmounted instead. The
+        // failed `grow` has left its marker of an unfinished resize, which a success removes.
         Err(GrowError::Refused { .. }) => match grow_unmounted(local, volume.size_bytes, minor) {
             Ok(()) => Ok(std::fs::remove_file(local.resize_marker())?),
             Err(GrowError::Tool { message, .. }) => {

@@ -67,8 +67,8 @@ pub(crate) async fn run_sessions(agent: SessionContext, sources: ReportSources) 
             }
             Err(error) => {
                 // A cluster whose Raft log has lost entries is *on hold*, and wants the node's
-                // assignment in the next hello. Only then may a hello be that large, so a refusal
-                // for its size ends the attempts to send it.
+                // assignment in the next hello. The leader accepts so large a hello only during the
+                // hold, so once a hello is refused for its size, leave the assignment out again.
                 let refusal = error.downcast_ref::<DiscoveryError>();
                 if refusal.is_some_and(DiscoveryError::is_too_large) {
                     sends_assignment = false;
@@ -122,7 +122,8 @@ async fn open_session(
     mut sources: ReportSources,
     sends_assignment: bool,
 ) -> Result<Session> {
-    // The hello lists the shared paths that are mounted now. Any later change ends the session.
+    // The hello lists the shared paths that are mounted now, and `Session::run` ends the session
+    // when they change. Mark earlier changes as seen, so that they don't end this session.
     sources.shares.mark_unchanged();
     let info = agent.machine.current_info();
     let volumes = list_volumes(agent).await;
@@ -284,7 +285,8 @@ impl Session {
                     self.report_replicas(value?).await?,
                 value = changed(&mut self.sources.failures) => self.report_failures(value?).await?,
                 value = changed(&mut self.sources.disk_pressure) => {
-                    // `report` would skip this if it equals an empty report.
+                    // Before the first measurement this report is empty. Unlike `Self::report`,
+                    // `send` doesn't skip it then.
                     let report = Report { disk_pressure: value?, ..Report::default() };
                     self.send(AgentMessage::Report(report)).await?;
                 }
@@ -292,7 +294,8 @@ impl Session {
                 _ = applied_catalog.changed() => self.report_catalog(Confirmation::Unneeded).await?,
                 _ = confirmation_requests.changed() =>
                     self.report_catalog(Confirmation::Wanted).await?,
-                // Only a new session's hello can tell the leader of this.
+                // The leader learns of the node's shared paths only from a hello, so a change needs
+                // a new session.
                 _ = self.sources.shares.changed() =>
                     bail!("a shared path was mounted or unmounted"),
             }
@@ -327,10 +330,13 @@ impl Session {
         self.report_status(reports).await
     }
 
+    /// Applies one message from the leader. An error ends the session.
     async fn handle_message(&mut self, message: SchedulerMessage) -> Result<()> {
         match message {
             SchedulerMessage::Welcome(_) => bail!("scheduler sent a duplicate welcome message"),
             SchedulerMessage::Full(full) => {
+                // The leader needs to know which peers this node would query to extend its lease,
+                // so an assignment that may change the peers is acknowledged at once.
                 self.assignment = full;
                 self.forward_assignment().await;
                 self.acknowledge_peers().await?;
@@ -350,8 +356,9 @@ impl Session {
             SchedulerMessage::CatalogConfirmed(index) => {
                 publish(&self.agent.deregistration.confirmed, index)
             }
-            // Generation zero means that this session's full assignment hasn't arrived yet.
-            // Renewing the lease would thaw fenced containers that it may no longer list.
+            // Generation zero means that this session's full assignment hasn't arrived yet. Ignore
+            // the acknowledgment until then: renewing the lease would thaw the containers that were
+            // frozen when it expired, although the new assignment may no longer list them.
             SchedulerMessage::HeartbeatAck(_) if self.assignment.generation == 0 => {}
             SchedulerMessage::HeartbeatAck(ack) => self.renew_lease(ack.sequence).await,
         }

@@ -110,7 +110,8 @@ fn build_blocking(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
         if container.init { Some(add_init(&mut spec_overrides, contents)?) } else { None };
 
     let image_files = ImageFiles::new(&layers);
-    // Volumes that are in use or still arriving must not be written to.
+    // Fill new volumes from the image. Skip that for volumes that other containers are using, or
+    // that are still arriving from another node, because those must not be written to.
     if contents == VolumeContents::Local {
         fill_volumes(machine, id, container, image_files)?;
     }
@@ -123,6 +124,7 @@ fn build_blocking(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     // These files are written into the container's root before it starts.
     let etc_files = etc_files(id, task.ip, machine.network()?.spec().resolver, container);
     let mut files = resolve_seed_paths(etc_files, image_files);
+    // `/.dray-generation` has a random ID, by which applications detect a checkpoint restore.
     files.push(first_generation()?);
     files.extend(init_binary);
 
@@ -343,6 +345,7 @@ fn etc_files(
 ) -> Vec<SeedFile> {
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
     let mut mounted = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path));
+    // A mount at `/etc` or above covers all three files.
     if mounted.any(|dir| Path::new("/etc").starts_with(dir)) {
         return Vec::new();
     }
@@ -362,8 +365,9 @@ fn etc_files(
     let mut seeds = vec![
         file("/etc/hostname", format!("{}\n", host_name(container, id))),
         file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{hosts_line}\n")),
-        // DNS is down for a second or two while the agent restarts. musl treats the timeout as the
-        // total for all attempts.
+        // DNS is down for a second or two while the agent restarts, so a lookup must keep trying
+        // for longer. musl treats the timeout as the total for all attempts, so the timeout alone
+        // must cover the restart.
         file("/etc/resolv.conf", format!("nameserver {resolver}\noptions timeout:4 attempts:4\n")),
     ];
 

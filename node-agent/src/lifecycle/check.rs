@@ -59,7 +59,8 @@ fn check_files(
     let process = predict_process(container, image, files)?;
     let root = RootView::new(container, files);
     let user = container.user.as_ref().unwrap_or(&image.user);
-    // Which IDs are mapped doesn't depend on the host's range.
+    // The container's user namespace maps only some user and group IDs. Which ones doesn't depend
+    // on the range of host IDs behind them, so any range will do for this check.
     let any_host_base = 0;
     let mapped_ids = id_map(any_host_base, Some(user), files)?;
 

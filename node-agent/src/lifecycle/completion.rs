@@ -1,6 +1,9 @@
 //! Records that a task or a sidecar is complete, once its writes are on disk. Neither then runs
 //! again in its task instance.
 //!
+//! A sidecar is *complete* if it has exited successfully by itself, and its own restart policy asks
+//! for no further run.
+//!
 //! Completion follows from the exit that the container's shim holds, not from the moment at which
 //! the agent learns of it. So a watcher, a restarted agent, a start that waits for the sidecar, and
 //! the task's next start all come to the same result.
@@ -130,8 +133,8 @@ fn sync_and_record(machine: &Machine, id: &InstanceId, containers: &[Container])
     write_json_durably(&durable, &true).or_else(|_| write_json(&spare, &true))
 }
 
-/// Does the blocking part of [`record_if_complete`]. Returns whether the task continues without the
-/// sidecar.
+/// Records the exit of the sidecar `member` if that exit completes it. Returns whether the task
+/// continues without the sidecar. This is the blocking part of [`record_if_complete`].
 fn record_completion(
     machine: &Machine,
     member: &InstanceContainer,
@@ -157,8 +160,9 @@ fn record_completion(
         return Ok(false);
     }
 
-    // The sidecar's writes must reach the disk before the record does. If they can't, the sidecar
-    // runs again with the whole task.
+    // The sidecar's writes must reach the disk before the record does, or a crash could lose work
+    // that is never repeated. If the sync fails, the exit is recorded as not complete, so the
+    // sidecar runs again when the whole task restarts.
     let synced = sync_writes(machine, &member.instance, slice::from_ref(spec));
     if let Err(error) = &synced {
         tracing::warn!(instance = %member, "failed to sync the sidecar's writes: {error:#}");

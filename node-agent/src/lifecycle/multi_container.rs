@@ -9,6 +9,10 @@
 //! sidecar exits             -> it restarts or finishes while the task runs on;
 //!                              or the task is stopped, with the sidecar as the cause
 //! ```
+//!
+//! A *member* is one of the task's containers, and a *run* lasts from one start of a container to
+//! its exit. A sidecar *completes* if it exits successfully without having been stopped, and its
+//! own restart policy asks for no further run.
 
 use std::sync::Arc;
 
@@ -63,6 +67,7 @@ async fn start_one(
     let lease = wait_for_lease(lifecycle, task).await?;
     let start = move |machine: &Machine| {
         let container = plan.create(machine)?;
+        // Give the shim the lease first, so that the container never runs without its expiry.
         container.lease(lease)?;
         container.start()?;
         Ok(container)
@@ -92,7 +97,8 @@ async fn wait_until_ready_or_done(
     let (exit_sender, exited) = oneshot::channel();
     let run = ContainerRun::current(lifecycle, &member)?;
     spawn_watcher(member.clone(), container, run, |_, info| {
-        // Nobody waits for the exit once the sidecar has become ready.
+        // The send fails if the sidecar has become ready, because nobody waits for its exit here
+        // any more.
         let _ = exit_sender.send(info);
     })?;
 
@@ -105,11 +111,13 @@ async fn wait_until_ready_or_done(
         info = exited => info?,
     };
 
-    // The container has exited, which is fine for a sidecar that has thereby completed.
+    // The container has exited. If it is a sidecar that has thereby completed, the task's start
+    // goes on.
     if record_if_complete(lifecycle, &member, container_task).await? {
         return Ok(());
     }
 
+    // Otherwise only an init container that has succeeded lets the start go on.
     let handle_exit = move |machine: &Machine| {
         if !exit.success() {
             let cause = ExitCause { container: member.name, exit, reason };

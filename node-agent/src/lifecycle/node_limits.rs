@@ -3,6 +3,8 @@
 //! The kernel enforces the limits on memory, processes and each writable layer. Those layers take
 //! their space from the node's disk as they grow. So the agent polls the free space, and evicts a
 //! container that fills the disk, or whose layer has lost writes.
+//!
+//! A *member* is one container of a task, and a *run* is one life of a member, until it restarts.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
@@ -41,11 +43,13 @@ struct RunId {
 /// Enforces the node's disk, memory, process and CPU limits for the lifetime of the agent.
 pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
     let limits = &lifecycle.machine.limits;
-    let rules = DiskLimits { reserve_bytes: limits.reserve.bytes };
+    let disk_limits = DiskLimits { reserve_bytes: limits.reserve.bytes };
+    // The first scan sees no drop from zero free bytes, so it blames no container for filling the
+    // disk.
     let mut last_usage = DiskUsage { free_bytes: 0, written_bytes: [].into() };
     loop {
         let started = Instant::now();
-        match enforce_once(&lifecycle, rules, &last_usage).await {
+        match enforce_once(&lifecycle, disk_limits, &last_usage).await {
             Ok(usage) => last_usage = usage,
             Err(error) => tracing::warn!("failed to measure container disk usage: {error:#}"),
         }
@@ -58,7 +62,7 @@ pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
             let free = limits.reserve.free_bytes().unwrap_or(last_usage.free_bytes);
             // Track the maximum, so that freed space doesn't mask later writes.
             last_usage.free_bytes = last_usage.free_bytes.max(free);
-            if rules.needs_rescan(last_usage.free_bytes, free) {
+            if disk_limits.needs_rescan(last_usage.free_bytes, free) {
                 break;
             }
         }
@@ -70,7 +74,7 @@ pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
 /// as free. `before` is the result of the previous call.
 async fn enforce_once(
     lifecycle: &Lifecycle,
-    rules: DiskLimits,
+    disk_limits: DiskLimits,
     before: &DiskUsage<RunId>,
 ) -> Result<DiskUsage<RunId>> {
     let assignment = lifecycle.node.assignment();
@@ -82,14 +86,16 @@ async fn enforce_once(
     });
     let (mut usage, failed_layers) = scanned.await?;
 
-    // Each container to evict, with the reason.
+    // List each container to evict, with the reason: all whose layer has lost writes, and, if the
+    // disk is nearly full, the one that has been filling it fastest since `before`.
     let mut offenders: Vec<_> =
         failed_layers.iter().map(|run| (run, FAILED_LAYER.to_owned())).collect();
-    offenders.extend(rules.offender(before, &usage));
+    offenders.extend(disk_limits.offender(before, &usage));
 
     let mut freed_bytes = 0;
     for (run, reason) in offenders {
         let offender = run.clone();
+        // The eviction is tracked, so that a removal of the instance waits for it to end.
         let evicted = lifecycle
             .run_tracked(&run.member.instance, move |machine| evict(machine, &offender, reason));
         match evicted.await {
@@ -152,8 +158,9 @@ fn limit_parent_cgroup(machine: &Machine) {
     };
 
     if let Err(error) = set_limits(capacity.memory_bytes.min(node_limits.memory_bytes)) {
-        // While the tasks use more than `[capacity]`, at least protect the memory reserved for the
-        // system.
+        // A memory limit below the current usage is refused, which happens while the tasks use more
+        // than `[capacity]`. Fall back to the node's own limit, the machine's memory minus the
+        // reserve, so that at least the system keeps its memory.
         let is_reserve_kept = set_limits(node_limits.memory_bytes).is_ok();
         tracing::warn!(
             is_reserve_kept,
@@ -183,7 +190,7 @@ fn run_of(machine: &Machine, member: &InstanceContainer) -> Option<RunId> {
 /// restarts.
 fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
     let member = &run.member;
-    // The container has restarted or been removed since it was measured.
+    // Do nothing if the container has restarted or been removed since it was measured.
     if run_of(machine, member).as_ref() != Some(run) {
         return Ok(());
     }
@@ -195,6 +202,8 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
             "container is frozen or being restored"
         );
 
+        // Record why the container is about to be killed. `lost_exit` is the status of a death by
+        // SIGKILL.
         let cause = ExitCause {
             container: member.name.clone(),
             exit: lost_exit(),
@@ -212,8 +221,8 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
     }
 
     tracing::warn!(instance = %member, "removing the evicted container's files: {reason}");
-    // Shut the shim down. That of a restored container keeps the root filesystem mounted, which
-    // would pin the files on disk.
+    // Shut the shim down, which is what `release` does. The shim of a restored container keeps the
+    // root filesystem mounted, which would pin the files on disk.
     let shim = container.shim()?;
     container.release()?;
     if let Some(shim) = shim {
@@ -221,8 +230,8 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
     }
 
     let bundle = machine.bundle(member)?;
-    // Delete the files first, or unmounting would write those that are still in memory. This fails
-    // on a failed layer, which is read-only.
+    // Delete the files first, or unmounting would write those that are still in memory. The error
+    // is ignored, because a failed layer is read-only and must still be removed.
     let _ = remove_tree(&bundle.upper_dir());
     Ok(machine.runtime.remove_filesystems(&bundle)?)
 }

@@ -85,6 +85,7 @@ fn share_namespaces(plans: &mut [ContainerPlan], template: &Template) -> Result<
     // The containers share one user namespace, which must map the IDs of all their images.
     for ContainerPlan { bundle, .. } in secondaries.iter() {
         let ids = used_ids(bundle.user.as_deref(), ImageFiles::new(&bundle.layers))?;
+        // IDs up to 65535 are always mapped, so only higher ones have to be added.
         main.bundle.idmap = main.bundle.idmap.map(|map| map.with_high(ids));
     }
 

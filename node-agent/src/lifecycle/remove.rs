@@ -61,9 +61,11 @@ pub(crate) async fn delete_containers(
     // If the container is frozen for a migration, CRIU may have seized its processes, and must kill
     // them first.
     send::kill(&lifecycle.source, id).await?;
-    // Threads that create the instance's files can't be canceled, and would leave files behind.
+    // Wait for the threads that create the instance's files. They can't be canceled, and would
+    // otherwise leave files behind.
     lifecycle.workers.wait(id).await;
-    // Forget that sidecars have outlived their main container: they are deleted too.
+    // `survivors` lists the instances whose sidecars are kept running after their main container
+    // has exited. This instance's sidecars are about to be deleted too, so remove its entry.
     lifecycle.survivors.take(id);
 
     let secrets = lifecycle.secrets.clone();
@@ -71,6 +73,7 @@ pub(crate) async fn delete_containers(
     let delete_all = move |machine: &Machine, id: &InstanceId| {
         // Delete the main container last: a restarted agent finds the others through it.
         for member in list_containers(machine, id)?.iter().rev() {
+            // With `Keep`, a sidecar that has completed stays, so that it doesn't run again.
             if retention == Retention::Discard || !member.is_complete(machine) {
                 delete(machine, member, retention)?;
             }
@@ -78,6 +81,8 @@ pub(crate) async fn delete_containers(
 
         if retention == Retention::Discard {
             secrets.remove(id)?;
+            // A partially received volume is deleted, unless the assignment still lists it for
+            // another attempt.
             close_volumes(machine, id, |dir| assignment.volumes.contains_key(dir))?;
             remove_container_list(machine, id)?;
         }

@@ -76,27 +76,31 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
 /// Makes one attempt to apply a task's new resource limits and volume sizes.
 fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<ResizeOutcome> {
     let cgroup = machine.cgroup(id);
-    // A container being created may still get the old limits, and a throttled pre-copy restores the
-    // old CPU quota when it ends.
+    // Retry later if the new limits could be overwritten: a container that has no cgroup yet may
+    // still be created with the old limits, and a throttled pre-copy restores the old CPU quota
+    // when it ends.
     if !cgroup.exists() || is_throttled(machine, id) {
         return Ok(ResizeOutcome::RetryLater);
     }
 
+    // The note tells the user of a volume that can grow only when the task restarts.
     let note = grow_in_use(machine, &task.volumes)?;
+
     let containers = InstanceContainer::containers(id, task);
-    for (member, spec) in containers.iter().filter(|(member, _)| member.finished(machine).is_none())
-    {
-        let cgroup = machine.cgroup(member);
+    let unfinished =
+        containers.iter().filter(|(container, _)| container.finished(machine).is_none());
+    for (container, spec) in unfinished {
+        let cgroup = machine.cgroup(container);
         if !cgroup.exists() {
             return Ok(ResizeOutcome::RetryLater);
         }
 
         cgroup
             .replace_limits(&limits(spec.resources, machine.cpu_limit_millis()))
-            .map_err(|error| member.error_context(error.into()))?;
+            .map_err(|error| container.error_context(error.into()))?;
 
         // Limits that an earlier migration has saved would otherwise be restored over the new ones.
-        member.forget_limits(machine)?;
+        container.forget_limits(machine)?;
     }
 
     Ok(ResizeOutcome::Applied { note })

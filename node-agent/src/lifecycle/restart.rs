@@ -149,6 +149,8 @@ async fn try_restart_sidecar(
     let sidecar = member.clone();
     let thread_lifecycle = lifecycle.clone();
     let start = move |machine: &Machine| {
+        // Carry the number of consecutive exits over to the new container, so that the backoff
+        // keeps growing if it exits again.
         sidecar.record_earlier_exits(machine, earlier_exits)?;
         container.start()?;
         watch_sidecar(&thread_lifecycle, sidecar, &container)
@@ -187,6 +189,7 @@ async fn record_failed_restart(
     let record_exit = move |machine: &Machine| {
         // Kill whatever has started. This fails if the restart never created the cgroup.
         let _ = machine.cgroup(&member).kill_all();
+        // There is no exit status to record, so the sidecar counts as killed by SIGKILL.
         let cause =
             ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
         let exited = SidecarExit {
@@ -201,6 +204,7 @@ async fn record_failed_restart(
     };
     if let Err(error) = lifecycle.run_tracked(&id, record_exit).await {
         tracing::warn!(instance = %id, "failed to schedule the sidecar's next restart: {error:#}");
+        // No new backoff was recorded, so wait here, or the restart would be retried at once.
         tokio::time::sleep(SIDECAR_RETRY_DELAY).await;
     }
 }

@@ -250,8 +250,10 @@ impl ContainerRun {
         // Signal all containers before waiting for any, so that they share one grace period.
         let mut signaled = Vec::new();
         for member in members {
+            // Skip a container whose shim has exited or can't be reached.
             let Ok((container, state)) = live(machine, member) else { continue };
-            // If this run is over, the name belongs to a container of a later run.
+            // A restarted container reuses its name. If this run's container has been restarted
+            // meanwhile, `member` may name a newer container, which must not be stopped.
             if !self.is_current() {
                 continue;
             }
@@ -259,6 +261,7 @@ impl ContainerRun {
             let Some(init_id) = state.init else { continue };
             let Some(init) = ProcessHandle::open(init_id)? else { continue };
 
+            // Record that the agent stops a sidecar, or its exit could pass for a completion.
             note_stop(machine, member);
             if let Some(task) = &task {
                 self.send_stop_signal(task, member, &container);
@@ -271,7 +274,8 @@ impl ContainerRun {
                 container.kill_all()?;
                 init.wait(KILL_TIMEOUT)?;
             }
-            // A shim records the exit before it responds, so this request waits for the record.
+            // Wait until the shim has recorded the exit. It does so before it responds to a
+            // request, so the response itself doesn't matter.
             let _ = container.status();
         }
 

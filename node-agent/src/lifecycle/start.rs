@@ -37,6 +37,7 @@ pub(crate) async fn start(
     // down. It must not run again.
     record_completions(lifecycle, id, task).await?;
 
+    // If a sidecar still runs, only the main container is replaced, in that sidecar's namespaces.
     if let Some(sidecar) = surviving_sidecar(lifecycle, id).await? {
         return restart_main(lifecycle, &sidecar, task, start_reported).await;
     }
@@ -49,6 +50,7 @@ pub(crate) async fn start(
     let main_plan = plans.remove(0);
     let main = lifecycle.run_tracked(id, move |machine| main_plan.create(machine)).await?;
 
+    // Connect the network namespace of the main container's init process to the node's network.
     let init = init_of(&main).await?;
     connect(&lifecycle.machine, id, (task.ip, task.floating_ip), &init).await?;
     // Traffic stays blocked until the firewall's rules cover the task.
@@ -82,8 +84,10 @@ async fn start_containers(
     }
 
     // Start the main container last, so that a restarted agent that finds it running knows the
-    // start completed.
+    // start completed. Its shim gets the lease first, so that it can freeze the container when the
+    // lease expires.
     let lease = wait_for_lease(lifecycle, task).await?;
+    // Begin to watch for the container's exit now, but report it only after `start_reported` fires.
     watch_after(start_reported, lifecycle.clone(), id.clone(), &main)?;
     blocking(move || {
         main.lease(lease)?;
@@ -122,8 +126,9 @@ pub(crate) async fn prepare_for_restore(
     delete_containers(lifecycle, id, Retention::Discard).await?;
     lifecycle.policy.wait_for_firewall(id, task).await?;
 
-    let verify = verification(lifecycle).await;
+    let verify = verify_mode(lifecycle).await;
     let assignment = lifecycle.node.assignment();
+    // There is no migration, and so no downtime limit, if the task is restored from a checkpoint.
     let migration =
         assignment.migrations.values().find(|migration| migration.task.instance() == *id);
     let max_downtime =
@@ -173,7 +178,7 @@ fn prepare_container(
 
 /// How thoroughly restored processes are compared with the dumped ones. It is the same for
 /// migrations and checkpoint restores.
-async fn verification(lifecycle: &Lifecycle) -> VerifyMode {
+async fn verify_mode(lifecycle: &Lifecycle) -> VerifyMode {
     let carrying = lifecycle.machine.failpoint("target-carrying").await;
     carrying.map_or(VerifyMode::WithoutCarrying, |()| lifecycle.machine.config.migration.verify)
 }

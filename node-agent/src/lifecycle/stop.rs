@@ -41,6 +41,8 @@ pub(crate) async fn stop(
         let workload = lifecycle.node.assignment().workloads.get(&id.task.workload).cloned();
         let has_routes = workload
             .is_some_and(|workload| !workload.deleting && !workload.spec.ingress.is_empty());
+        // Wait until the nodes, and the ingress if it has routes to the workload, have stopped
+        // sending new clients to the task.
         lifecycle.policy.deregistration.wait(&id.task, has_routes).await;
     }
 
@@ -102,7 +104,8 @@ async fn run_pre_stop_hooks(
 }
 
 /// Makes one attempt to send the main container its stop signal, and kills it if it still runs
-/// after `grace`. Succeeds if the container is already gone.
+/// after `grace`. If the template names no `signal`, the image's stop signal is sent, or else
+/// SIGTERM. Succeeds if the container is already gone.
 async fn try_stop(
     lifecycle: &Lifecycle,
     id: &InstanceId,

@@ -109,6 +109,10 @@ fn free_tmpfs_mounts(machine: Machine, member: InstanceContainer) {
 
 /// Handles the events of a container's shim until the container exits. Returns the exit status, and
 /// the reason if the shim knows one.
+///
+/// A restored container may run before all its memory pages have arrived. The task is *filled* once
+/// none of its containers lacks pages, which `report_filled` checks and tells the node actor.
+/// Events that aren't handled here go to `other_events`, where a restore listens.
 fn handle_events_until_exit(
     id: &InstanceContainer,
     mut shim: ShimEventStream,
@@ -138,7 +142,8 @@ fn handle_events_until_exit(
                     run.report_filled();
                 }
             }
-            // The task's memory may have become complete with this container's restore.
+            // A task with several containers isn't filled until all of them are restored, and this
+            // one may be the last.
             ShimEvent::Restored { .. } if run.is_multi_container => run.report_filled(),
             // Having no receiver is fine: it means that no restore is in progress.
             event => drop(other_events.send(Arc::new(event))),

@@ -28,14 +28,16 @@ const VOLUMES_PER_TASK: u32 = 128;
 const OPEN_FILES_MIN: u64 = 2 * *ANONYMOUS_MINORS.end() as u64;
 
 impl Machine {
-    /// Starts to reserve the cluster's device numbers. Containers that start meanwhile wait for
-    /// that.
+    /// Reserves the device numbers that the cluster gives to tasks, on a background thread. Another
+    /// mount on this machine could otherwise take a number that a migrating task needs to keep.
+    /// Containers that start meanwhile wait until the thread has finished.
     pub(super) fn reserve_devices(&self) -> Result<()> {
-        // Each reserved number is held by an open descriptor.
+        // Each reserved number is held by an open descriptor, so raise the limit as far as allowed.
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
             .context("failed to raise the open file limit")?;
-        // Nodes on one kernel can't all reserve the same numbers.
+
+        // Nodes on one kernel can't all reserve the same numbers, so they reserve none.
         if self.config.shares_kernel() {
             return Ok(());
         }

@@ -47,6 +47,7 @@ impl Machine {
         &self,
         schedulers: &BTreeSet<SocketAddr>,
     ) -> Result<ListeningPortsResponse> {
+        // Published ports don't apply to the address of Dray's DNS server, so `listening` skips it.
         let resolver = self.network().ok().map(|network| network.spec().resolver);
         let tcp_sockets = both_families(net::tcp(), net::tcp6())?
             .map(|socket| (socket.local_address, socket.remote_address));

@@ -137,7 +137,9 @@ impl Exporter {
             leader_silence_ms.map(seconds),
         );
 
-        // A frozen container may have become another node's without this one hearing of it.
+        // Without recent contact with a leader, a frozen container may have moved to another node
+        // unbeknown to this one. Leave frozen containers out then, so that two nodes don't export
+        // the same container.
         let skips_frozen =
             leader_silence_ms.is_none_or(|silence_ms| silence_ms > CONTACT_AGE_MAX_MS);
         let assignment = self.node.assignment();

@@ -101,7 +101,8 @@ pub(crate) async fn run_sampler(
     // Rates need two samples, so the first sample of the node or of a task is followed up soon.
     let mut needs_second_sample = false;
     loop {
-        // The loop runs at the fast interval, but usually samples only at the report interval.
+        // The loop wakes at the fast interval, but usually samples only at the report interval. It
+        // samples sooner if the node's tasks have changed, or while its memory usage is high.
         let assignment = node.assignment();
         let is_due = needs_second_sample
             || previous.as_ref().is_none_or(|previous| is_outdated(previous, &assignment));
@@ -275,15 +276,18 @@ fn non_task_usage(
     let capacity = machine.about.capacity;
     let unused_millis = capacity.cpu_millis.saturating_sub(tasks.cpu_millis);
 
-    // Nodes on one kernel all compete with the same processes, so migrating a task between them
-    // wouldn't help.
+    // Report no CPU usage for a node that shares its kernel with others, as in a local cluster.
+    // Such nodes all compete with the same processes, so migrating a task between them wouldn't
+    // help.
     let ignores_cpu = configured.cpu.is_some() && machine.config.shares_kernel();
     let cpu_millis = if ignores_cpu {
         0
     } else {
+        // Whatever the tasks haven't used, and wasn't idle either, has gone to something else.
         unavailable_millis(unused_millis, machine.about.capabilities.cpus, before.ticks, now.ticks)
     };
 
+    // Memory that is neither available nor held by tasks belongs to other processes.
     let taken_bytes = capacity.memory_bytes.saturating_sub(now.available_bytes);
     let memory_bytes = if configured.memory.is_some() {
         0

@@ -43,6 +43,8 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Serves DNS for the lifetime of the agent.
 pub(crate) async fn run_server(machine: Machine, node: NodeHandle, catalog: Catalog) -> Result<()> {
+    // The node has no network until it has joined its cluster. Nothing signals that directly, so
+    // check again whenever the assignment changes.
     node.watch_assignment().wait_for(|_| machine.network().is_ok()).await?;
     let spec = machine.network()?.spec();
     let ranges = ClusterRanges { tasks: spec.overlay, services: spec.services };

@@ -93,6 +93,7 @@ pub(crate) async fn run_resolver(
                 resolver.apply_assignment(&assignment).await;
             }
             _ = lookup_check.tick() => {
+                // Start a new interval of the rate limit on each sender's lookups.
                 resolver.lookup_counts.clear();
                 resolver.check_pending_lookups().await;
             }

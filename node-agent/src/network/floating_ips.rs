@@ -131,6 +131,7 @@ impl FloatingIps {
         let mut catalog_changes = catalog.watch();
         assignment.wait_for(|_| self.machine.network().is_ok()).await?;
 
+        // If the node has a `floating_ip_hook`, this runs it as addresses come and go.
         let _hook = AbortOnDropHandle::new(tokio::spawn(hook::run(self.clone())));
         let mut veths = self.machine.network()?.watch_veths();
         let mut repairs = interval(REPAIR_INTERVAL);
@@ -186,20 +187,23 @@ impl FloatingIps {
     ) -> Result<()> {
         let network = self.machine.network()?;
         let catalog = catalog.current();
-        // If this call fails, the routes are left as unknown.
-        let before = applied.take();
+        // Taking the value leaves `applied` as `None` on an early error, so that the next call
+        // rewrites the routes.
+        let previous_routes = applied.take();
         let mut wanted: BTreeMap<_, _> =
             catalog.floating_ips().map(|(address, task_ip, _)| (address, task_ip)).collect();
 
         for ((id, ip), task_ip) in local {
-            // An instance gets its veth pair only after `check_unused`.
+            // The catalog lists only tasks that already have a container, so add this node's own
+            // instances as soon as they have passed `check_unused`. An instance gets its veth pair
+            // only after that check, and `is_unblocked` returns `None` without one.
             let has_veth = network.is_unblocked(&id.to_string()).await?.is_some();
             if has_veth {
                 wanted.insert(ip.address, *task_ip);
             }
         }
 
-        if before.as_ref() != Some(&wanted) {
+        if previous_routes.as_ref() != Some(&wanted) {
             network.set_floating_routes(&wanted).await?;
         }
 
@@ -227,9 +231,9 @@ impl FloatingIps {
         let mut announced = 0;
         let responder = network.arp_responder(ip.address, ip.network).await?;
 
-        // The node holds the address from when the task is unblocked. A frozen source keeps it
-        // until the target takes over. A restarted agent doesn't know whether that has happened, so
-        // it starts without the address.
+        // The node holds the address from when the task's traffic is unblocked. A migration blocks
+        // the traffic on the source, which still keeps the address until the target takes over. A
+        // restarted agent doesn't know whether the target has, so it starts without the address.
         let mut holds_address = false;
         loop {
             // All arms are cancel-safe. `None` means that no request has arrived, but a check is
@@ -245,8 +249,8 @@ impl FloatingIps {
 
             let is_unblocked = network.is_unblocked(&id.to_string()).await? == Some(true);
 
-            // Nothing is awaited between these checks and the answer, and `yielded` stays locked,
-            // so that no answer follows a take-over.
+            // `yielded` lists the migrations whose targets have taken over. It stays locked until
+            // the answer is sent, so that this node never answers after a take-over.
             let assignment = self.node.assignment();
             let yielded = self.yielded.lock();
             let latest_migration =

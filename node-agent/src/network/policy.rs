@@ -1,5 +1,6 @@
 //! Programs the kernel with the cluster's network policy: firewall rules, service IPs and published
-//! ports.
+//! ports. The *catalog* is the cluster-wide list of workloads, tasks and nodes that every node
+//! receives.
 //!
 //! ```text
 //! assignment, catalog --rules--> the node's firewall --> the instances whose network
@@ -107,8 +108,10 @@ impl PolicyEnforcer {
         id: &InstanceId,
         task: &TaskAssignment,
     ) -> Result<()> {
-        // Some tasks must be in the catalog before they start: those with host aliases, and those
-        // of an isolated namespace, which can be told by their own namespace in `allow_from`.
+        // A task with host aliases, or in an isolated namespace, may connect to other workloads
+        // right at startup. Wait until it is in the catalog, so that this node knows their names
+        // and their nodes' firewalls admit the task. A task of an isolated namespace has its own
+        // namespace in `allow_from`.
         let own_namespace = Peer::Namespace(id.task.namespace().into());
         let is_isolated =
             task.network.allow_from.as_ref().is_some_and(|peers| peers.contains(&own_namespace));
@@ -153,9 +156,12 @@ impl PolicyEnforcer {
         let mut assignment = node.watch_assignment();
         let mut catalog_changes = self.catalog.watch();
 
-        // The node's network is set up before its first assignment arrives.
+        // Wait until the node's network exists. It is set up before the first assignment arrives,
+        // so checking at each new assignment is enough.
         assignment.wait_for(|_| machine.network().is_ok()).await?;
         assignment.mark_changed();
+        // Close the connections to tasks that are gone, which would otherwise hang. That runs
+        // separately, because starting containers wait for the loop below.
         tokio::spawn(connections::close_departed(
             machine.clone(),
             node.clone(),
@@ -178,8 +184,8 @@ impl PolicyEnforcer {
             }
 
             self.update_firewall(&machine, &assigned, &catalog, &mut applied).await?;
-            // A stopping task waits until the nodes have applied a catalog that no longer routes to
-            // it.
+            // Report this catalog as applied. A stopping task waits until the nodes have applied a
+            // catalog that no longer routes to it.
             self.deregistration.record_applied(&catalog);
             apply_node_changes(&machine, assigned, &catalog, &mut applied).await;
 
@@ -188,8 +194,10 @@ impl PolicyEnforcer {
                 changed = assignment.changed() =>
                     changed.context("the agent's main loop (node actor) has exited")?,
                 _ = catalog_changes.changed() => {}
+                // `update_firewall` has put off a reload until this time.
                 () = sleep_until(applied.reload_at.unwrap_or_else(Instant::now)),
                     if applied.reload_at.is_some() => {}
+                // Another program may have changed Dray's interfaces, routes or firewall.
                 _ = host_checks.tick() => repair_host(&machine, &mut applied).await?,
             }
         }

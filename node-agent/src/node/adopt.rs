@@ -62,9 +62,11 @@ pub(crate) async fn adopt(
     let instances = join_all(ids.iter().map(|id| inspect(context, id, assignment))).await;
     let observed = ObservedState { instances: ids.iter().cloned().zip(instances).collect() };
 
-    // Release the links and volumes of instances whose containers no longer exist.
+    // The previous agent may have died halfway through removing an instance. Release the veth
+    // interfaces and the volumes of instances whose containers no longer exist.
     sweep_links(&context.lifecycle.machine, &observed).await;
 
+    // Releasing deletes a partially received volume, unless the assignment still lists it.
     let kept_volumes = assignment.volumes.keys().cloned().collect();
     let close_others = move |machine: &Machine| close_volumes_except(machine, &ids, &kept_volumes);
     if let Err(error) = context.lifecycle.machine.blocking(close_others).await {
@@ -82,9 +84,12 @@ pub(crate) async fn inspect(
     assignment: &Assignment,
 ) -> Instance {
     let machine = &context.lifecycle.machine;
-    let found =
-        async { anyhow::Ok((find(machine, id).await?, sidecar_states(machine, id).await?)) };
-    let mut instance = match timeout(SHIM_REPLY_TIMEOUT, found).await {
+    let query_shims = async {
+        let main = find(machine, id).await?;
+        let sidecars = sidecar_states(machine, id).await?;
+        anyhow::Ok((main, sidecars))
+    };
+    let mut instance = match timeout(SHIM_REPLY_TIMEOUT, query_shims).await {
         Ok(Ok((Adopted::Live(container, state), sidecars))) => {
             let task_state = merge_states(*state, &sidecars);
             adopt_live(context, id, &container, &task_state, assignment)
@@ -94,10 +99,11 @@ pub(crate) async fn inspect(
         Err(_timeout) => inspect_again_later(context, id),
     };
 
-    // Sidecars that have outlived their main container are killed, not adopted. If a sidecar or the
-    // agent has ended the task, that is the exit to report.
     if matches!(instance.stage, InstanceStage::Exited | InstanceStage::Failed) {
+        // Sidecars that have outlived their main container are killed, not adopted.
         kill_sidecars(machine, id);
+        // If another container's exit or a kill by the agent ended the task, the previous agent
+        // recorded that cause in a file. Report the cause instead of the main container's exit.
         if let Some(cause) = exit_cause(machine, id) {
             instance = Instance {
                 stage: InstanceStage::Exited,
@@ -114,6 +120,7 @@ pub(crate) async fn inspect(
         instance = inspect_again_after_sync(context, id, task.cloned());
     }
 
+    // So far, `instance` describes the task as a whole. Add the status of each container.
     observe_containers(machine, id, &mut instance);
     tracing::info!(instance = %id, stage = ?instance.stage, "adopted");
     instance
@@ -273,9 +280,11 @@ fn instance_in_phase(
         ContainerPhase::Restoring if state.held == Some(RestoreHook::PostRestore) => {
             incoming_instance(InstanceStage::Held, id, assignment, None)
         }
+        // The agent's restart interrupted the preparation or the restore, and neither is continued.
         ContainerPhase::Restoring | ContainerPhase::Prepared | ContainerPhase::Empty => {
             incoming_instance(InstanceStage::Broken, id, assignment, Some(AGENT_RESTARTED))
         }
+        // The previous agent created the container, but died before starting it.
         ContainerPhase::Created => failed_instance(AGENT_RESTARTED.into()),
         ContainerPhase::Exited => exited_instance(Some(state)),
     }

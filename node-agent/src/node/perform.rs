@@ -59,7 +59,8 @@ pub(crate) async fn perform(
     action: InstanceAction,
     cancel: CancellationToken,
 ) {
-    // These actions may free the buffers of a migration or checkpoint.
+    // These actions may free the buffers of a migration or checkpoint, so the heap is trimmed
+    // afterwards to return that memory to the kernel.
     let may_end_transfer = matches!(
         action,
         InstanceAction::Release
@@ -180,14 +181,16 @@ async fn cancellable(
     }
 }
 
-/// Starts a task, and reports its health before its start. Returns the event to send if the start
-/// failed.
+/// Starts a task and reports that to the node actor. If the start fails, returns the event that the
+/// caller must send instead.
 async fn start_and_report(
     context: &ActionContext,
     id: &InstanceId,
     task: &TaskAssignment,
     cancel: &CancellationToken,
 ) -> Option<InstanceEvent> {
+    // The container may exit at once. Its watcher holds back the report of the exit until
+    // `start_reported` fires, so that the node actor doesn't get the exit before the start.
     let (sender, start_reported) = oneshot::channel();
     if let Err(error) = cancellable(cancel, start(context, id, task, start_reported)).await {
         // The error is an `ExitCause` if an init container has failed.
@@ -197,6 +200,8 @@ async fn start_and_report(
         });
     }
 
+    // Report the health first. An instance's health defaults to ready, so the task would otherwise
+    // count as running and ready before it has passed a probe.
     let health = probe::init_health(&context.lifecycle.machine, id, task).await;
     context.lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
     context.lifecycle.node.send_event(id, InstanceEvent::Started).await;

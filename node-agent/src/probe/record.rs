@@ -41,8 +41,8 @@ pub(crate) fn task_health(machine: &Machine, id: &InstanceId) -> HealthStatus {
     task_health_with(machine, id, None)
 }
 
-/// A task's health, aggregated over its containers. `known` supplies the status of one container
-/// whose probe results may not have been written to disk.
+/// Returns a task's health, aggregated over its containers. Each container's status is read from
+/// its file, except for the one in `known`, whose latest probe results may not be on disk.
 pub(super) fn task_health_with(
     machine: &Machine,
     id: &InstanceId,
@@ -64,7 +64,8 @@ pub(super) fn task_health_with(
         let health_status = match member.finished(machine) {
             None => probed_health(member),
             Some(finished) => match finished.restart {
-                // A sidecar that waits for its restart has its health in the backoff.
+                // An exited sidecar that waits for its restart isn't probed. Use the status that
+                // was recorded with its restart backoff.
                 Some(backoff) => backoff.health,
                 // A container that has finished for good doesn't count.
                 None => continue,

@@ -52,13 +52,14 @@ fn ensure_all_have_checksums(
     files: &BTreeMap<Archive, ArchiveDestination>,
     expected: &TreeChecksums,
 ) -> Result<()> {
-    // The checksums of a container's memory are part of its dump.
+    // The checksums of a container's memory are a file in its dump. A container for which no dump
+    // (`Archive::Checkpoint`) has arrived needs none.
     for member in list_containers(machine, id)? {
         let is_dumped =
             files.contains_key(&Archive::Checkpoint.for_container(member.secondary_name()));
-        let is_covered = !is_dumped || has_contents(&dump_dir(machine, &member));
+        let lacks_checksums = is_dumped && !has_contents(&dump_dir(machine, &member));
         ensure!(
-            is_covered,
+            !lacks_checksums,
             "content verification failed: the source sent no checksums of the memory of {member}"
         );
     }

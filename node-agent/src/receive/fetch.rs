@@ -144,6 +144,7 @@ async fn fetch_once(
 ) -> FetchOutcome {
     let id = &member.instance;
     let migration = incoming_postcopy(&target.node.assignment(), id);
+    // The migration stays in this node's assignment for as long as the source keeps the memory.
     let Some(migration) = migration else {
         return FetchOutcome::MemoryLost("the migration source has released the memory".to_owned());
     };
@@ -226,6 +227,7 @@ async fn serve_pager(
 
     loop {
         let awaits_response = !urgent.pending.is_empty() || !background.pending.is_empty();
+        // The next request could be for either stream, so it is read only if both have room.
         let has_room = urgent.has_capacity() && background.has_capacity();
         tokio::select! {
             biased;

@@ -1,5 +1,8 @@
 //! Creates an incoming task's file systems before its data arrives, with the device numbers that
 //! they have on the source, and completes them for the restore.
+//!
+//! The task's *identity* is the source's description of those device and inode numbers. If the task
+//! can't keep its numbers on this node, a [`Renumbering`] gives the reason.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -85,7 +88,9 @@ pub(crate) fn why_devices_change(
     find_taken_device(machine, identity)
 }
 
-/// Finds a device number of a task that is taken on this node, or that no node gives to a task.
+/// Finds a device number that an incoming task has on its source but can't have on this node:
+/// either it is in use here, or it is outside the range that nodes give to tasks. Both cases are
+/// reported as [`Renumbering::Taken`].
 pub(super) fn find_taken_device(
     machine: &Machine,
     identity: &FileIdentity,
@@ -208,9 +213,11 @@ impl IncomingFilesystems {
         Ok(())
     }
 
-    /// Fails if the task has taken a lock since its source inspected it, and a copy of the file
-    /// would break it. `pre_restore_locks` has the locks of each container of a pre-restore. With
-    /// CRIU, they are read from the dump.
+    /// Fails if the task holds a file lock that wouldn't work on a copy of the file. The task may
+    /// have taken the lock after its source inspected it, so the earlier checks aren't enough.
+    ///
+    /// `pre_restore_locks` has the locks of each container that a pre-restore builds, by container
+    /// number. The locks of a container that CRIU restores are read from its dump.
     pub(super) fn check_late_locks(
         &self,
         machine: &Machine,
@@ -228,14 +235,17 @@ impl IncomingFilesystems {
                 None => DumpManifest::read(&dump_dir(machine, member))?.locks,
             };
 
-            // A copy of a file always has another birth time.
+            // Lucene checks the birth time of its lock file. No system call sets that time, so a
+            // copy always fails the check. The user may accept that by allowing renumbering.
             if let Some(lock) = locks.iter().find(|lock| lock.needs_birth_time)
                 && !identity.allows_renumbering
             {
                 bail!(IdentityRefusal::BirthTime(format!("on descriptor {}", lock.fd)));
             }
 
-            // A task that locks a file may rely on its device and inode numbers.
+            // A task that locks a file may rely on the file's device and inode numbers, so refuse
+            // the task if those change without the user's consent. The error calls the locked file
+            // just "a file".
             if !locks.is_empty() {
                 let sensitive_file = Some("a file");
                 identity.admit_with(sensitive_file, self.renumbering)?;
@@ -304,8 +314,9 @@ impl IncomingFilesystems {
             .insert(Archive::Blocks(name.to_owned()), ArchiveDestination::Blocks(replica));
     }
 
-    /// Mounts a container's root and tmpfs mounts, with the source's device numbers if possible.
-    /// Returns its bundle, which may have got private copies of image layers.
+    /// Mounts a container's root and tmpfs mounts, with the source's device numbers if possible,
+    /// and sets [`Self::renumbering`] if one of those numbers turns out to be taken. Returns the
+    /// container's bundle.
     fn mount(
         &mut self,
         machine: &Machine,
@@ -319,6 +330,8 @@ impl IncomingFilesystems {
             filesystems.len() == identity.filesystems.len(),
             "the container has other tmpfs mounts on the source"
         );
+        // The image's files must keep their inode numbers too. If a layer has other numbers on this
+        // node, the bundle gets a private copy of it with the source's numbers.
         match_layers(machine, &mut bundle, identity, &task_identity.layer_inodes)?;
 
         // If the source's device numbers can't be kept, use those that a new task would get.
@@ -340,8 +353,9 @@ impl IncomingFilesystems {
         Ok(bundle)
     }
 
-    /// Opens each of a container's file systems as the destination of its archive, and creates its
-    /// spare files.
+    /// Opens each of a container's file systems as the destination of the archive in which the
+    /// source sends its files. Also creates the file system's [`SpareFiles`], which will hold the
+    /// large deleted files that the task still has open.
     fn open_trees(
         &mut self,
         machine: &Machine,
@@ -352,6 +366,8 @@ impl IncomingFilesystems {
         let identities = &task.identity.containers[&member.number].filesystems;
 
         for (filesystem, identity) in bundle.filesystems().into_iter().zip(identities) {
+            // The spare files are created before any file arrives, so that they take no inode
+            // number that a received file needs.
             let dir = File::open(&filesystem.files)?;
             let spare_files =
                 (0..SPARE_FILES).map(|_| create_unnamed(&dir)).collect::<Result<_, _>>()?;
@@ -364,8 +380,9 @@ impl IncomingFilesystems {
             if identity.keeps_inodes || filesystem.is_root() {
                 tree = tree.keeping_inodes()?;
             } else {
-                // The files of this tmpfs get new inode numbers. The lowest numbers must stay free,
-                // for a later migration.
+                // The source's inode numbers are too high for a new tmpfs to count up to, so these
+                // files get new ones. Skip the lowest numbers, which a later migration needs for
+                // its own files.
                 skip_reserved_inodes(&filesystem.files)?;
             }
             self.destinations.insert(archive, ArchiveDestination::Tree(tree));

@@ -36,8 +36,10 @@ const READ_AHEAD_MESSAGES: usize = 4;
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(3);
 const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Restores a checkpoint and resumes the container. This node must own the task. The task's exit is
-/// not reported until `registered` fires.
+/// Restores a checkpoint and resumes the container. This node must own the task.
+///
+/// The caller fires `registered` once it has reported the task's start. If the container exits
+/// earlier, the report of the exit waits for that signal.
 pub(crate) async fn restore_checkpoint(
     target: &MigrationTarget,
     id: &InstanceId,
@@ -52,7 +54,8 @@ pub(crate) async fn restore_checkpoint(
 
     prepare_for_restore(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
     let mut prepared = PreparedRestore::new(target, id, task, registered).await?;
-    // Sockets may be bound to the address of the checkpointed task.
+    // The checkpoint may be of a task with another IP address. The restored sockets may be bound to
+    // that address, so the container gets it as a second one.
     let original = &chain.header().subject;
     if original.ip != task.ip {
         prepared.secondary_ip = Some(original.ip);
@@ -61,8 +64,9 @@ pub(crate) async fn restore_checkpoint(
     let inbox = open_inbox(target, incoming, &original.task).await?;
     let restored = replay_and_restore(&target.machine, id, &mut prepared, inbox, chain).await;
     if let Err(error) = restored {
-        // Only this failure can leave packets in `prepared`: the replay starts buffering them, and
-        // a successful restore passes the buffer on.
+        // The replay starts to buffer the packets that arrive for the task, so they must be handed
+        // back if it fails. The failures below needn't do so, because a successful restore passes
+        // the buffer on.
         prepared.return_buffered_packets().await;
         return Err(error);
     }
@@ -126,8 +130,11 @@ fn ensure_requirements_met(machine: &Machine, file: &CheckpointChain) -> Result<
     Ok(demand)
 }
 
-/// Creates the task's file systems, and returns the inbox that fills them. They get their former
-/// device numbers only if this is the `original` task, of which the checkpoint was taken.
+/// Creates the task's file systems, and returns the inbox that writes the checkpoint's messages to
+/// them.
+///
+/// `original` is the task of which the checkpoint was taken. Only that task gets its former device
+/// numbers back, if they are free. Any other task is a copy, whose files are *renumbered*.
 async fn open_inbox(
     target: &MigrationTarget,
     task: IncomingTask,
@@ -137,6 +144,8 @@ async fn open_inbox(
     let is_copy = id.task != *original;
     let thread_target = target.clone();
     let create = move |machine: &Machine| -> Result<_> {
+        // The reason why the device numbers have to change, if they do. The original task's stopped
+        // instance may still hold them, so wait briefly for their release.
         let renumbering =
             if is_copy { Some(Renumbering::Copy) } else { await_devices(machine, &task.identity)? };
         let files = IncomingFilesystems::create(&thread_target, &task, renumbering)?;
@@ -144,7 +153,8 @@ async fn open_inbox(
     };
     let (task, files) = target.lifecycle.run_tracked(&id, create).await?;
 
-    // This fails if the task depends on numbers that have changed.
+    // Refuse a task that depends on its device or inode numbers if those have changed, unless the
+    // user has allowed renumbering.
     let renumbering = task.identity.admit(files.renumbering)?;
     // Warn only the original task: a copy always gets other numbers.
     if let Some(why) = renumbering
@@ -197,6 +207,9 @@ async fn replay_and_restore(
     // like a reset followed by a leap.
     received.metadata.totals.clear();
     reading.await.map_err(|_| anyhow!("worker thread panicked"))?;
+
+    // Applications detect a restore by a new ID in `/.dray-generation`. Write it now, when the
+    // files have been extracted but no process uses them yet.
     write_new_generation_ids(machine, id)?;
 
     prepared.restore(received, &mut clock).await

@@ -243,8 +243,9 @@ impl Inbox {
         }));
     }
 
-    /// Completes the transfer of a migrating task after the source's last message. Fails if any
-    /// data is missing.
+    /// Completes the transfer of a migrating task after the source's last message: checks what was
+    /// received, and makes the memory and the file systems ready for the restore. Fails if any data
+    /// is missing. `sent_bytes` is the source's count, and `clock` records each step's time.
     pub(crate) async fn finish(
         mut self,
         sent_bytes: u64,
@@ -265,6 +266,8 @@ impl Inbox {
         let mut files = std::mem::take(&mut self.files);
         let memory = self.seal_memory().await?;
         files.finish_trees()?;
+        // Fail if the task has taken a file lock since its source inspected it, and a copy of the
+        // file would break that lock.
         files.check_late_locks(
             &self.target.machine,
             &self.incoming.identity,
@@ -281,7 +284,8 @@ impl Inbox {
             clock.lap("checksums");
         }
 
-        // Mounting changes the file systems, so it follows the verification.
+        // Completing the root file systems and mounting the volumes changes them, so both must
+        // follow the verification of their checksums.
         files.complete_roots(&self.target.machine, &memory)?;
         if !self.incoming.volumes.is_empty() {
             let complete = move |machine: &Machine| files.complete_volumes(machine).map(|()| files);
@@ -289,7 +293,9 @@ impl Inbox {
             clock.lap("volumes");
         }
 
-        // Closing the unused spare files deletes them, which the frozen task needn't wait for.
+        // `files` still has the spare files that were created for the task's deleted files and
+        // weren't needed. Closing them deletes them, so drop `files` on a worker, where the frozen
+        // task doesn't wait for it.
         self.target.lifecycle.workers.spawn(&self.incoming.id, move || drop(files));
         self.target.machine.failpoint("target-sealed").await?;
 

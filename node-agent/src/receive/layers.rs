@@ -55,8 +55,8 @@ fn replace_layer(
     let reserve = &machine.limits.reserve;
     ensure!(size_bytes + reserve.bytes <= reserve.free_bytes()?, "the node's disk is too full");
 
-    // The configuration names the copy first, so that it is removed with the container after a
-    // crash.
+    // Save the copy's path in the bundle before creating the copy, so that it is removed with the
+    // container even if the agent crashes in between.
     let dir = bundle.writable_dir.join(format!("layer-{index}"));
     let copy = LayerDisk::at(&dir);
     bundle.layers[index] = copy.files();

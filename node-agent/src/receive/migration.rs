@@ -60,6 +60,7 @@ pub(crate) async fn receive(
         }
     };
 
+    // Allow the source to open a second connection, on which a pre-restore sends memory pages.
     let pages = target.page_streams.expect(migration, &incoming.migration.peer);
     let requests = Requests { messages, pages };
     let (responses, receiver) = mpsc::channel(4);
@@ -87,6 +88,8 @@ pub(crate) async fn receive(
         from = %incoming.migration.peer,
     )
 )]
+/// Receives and restores the task, and reports the outcome to the node's event loop. A failure is
+/// also sent to the source.
 async fn run_and_report(
     target: MigrationTarget,
     incoming: IncomingMigration,
@@ -100,7 +103,8 @@ async fn run_and_report(
             tracing::warn!("failed to receive migration: {error:#}");
             let reason = format!("{error:#}");
 
-            // The migration record names the node that failed.
+            // The migration's record attributes a reported failure to this node. If the source
+            // caused the failure, name the source in the reason.
             let recorded_reason = if error.is::<SourceFailed>() {
                 format!("{}: {reason}", incoming.migration.peer)
             } else {
@@ -178,8 +182,9 @@ async fn run_migration(
     let (registered_tx, registered_rx) = oneshot::channel();
     let mut prepared =
         PreparedRestore::new(target, &incoming.id, &incoming.migration.task, registered_rx).await?;
-    // The container's exit is reported only after this signal. The node's event loop already knows
-    // the incoming task, so there is nothing to wait for.
+    // `PreparedRestore` holds back the report of the container's exit until it is told that the
+    // node's event loop knows the instance. The event loop has authorized this migration, so it
+    // already does.
     let _ = registered_tx.send(());
 
     let result = tokio::select! {
@@ -189,6 +194,7 @@ async fn run_migration(
         () = incoming.cancel.cancelled() => Err(anyhow!("migration canceled")),
     };
     if result.is_err() {
+        // The task stays on the source, which needs the packets that were buffered here for it.
         prepared.return_buffered_packets().await;
     }
 
@@ -215,6 +221,7 @@ async fn receive_and_restore(
     };
     let (task, files) = target.lifecycle.run_tracked(&incoming.id, create).await?;
     let mut inbox = Inbox::new(target, task, files);
+    // The source chooses the engine. Be ready in case it chooses pre-restore instead of CRIU.
     inbox.pre_restore.allow(incoming.migration.clone(), requests.pages);
 
     let mut clock = Stopwatch::start(Side::Target);
@@ -227,7 +234,8 @@ async fn receive_and_restore(
     prepared.restore(received, &mut clock).await?;
     target.machine.failpoint("target-restored").await?;
 
-    // The source must stop answering for a floating IP before the commit.
+    // Two nodes must never answer ARP for one floating IP, so the source has to stop before the
+    // commit. Meanwhile, check a last time that the restored task is still there and frozen.
     let take_over_ip =
         crate::network::floating_ips::take_over(&target.machine, &incoming.migration);
     let (verification_us, ()) = tokio::try_join!(prepared.ensure_still_frozen(), take_over_ip)?;
@@ -235,16 +243,18 @@ async fn receive_and_restore(
     Ok(clock.steps)
 }
 
-/// Takes over the source's mounts if it offers them, and otherwise creates empty file systems.
-/// Fails if the task can't accept the device or inode numbers that it would get.
+/// Takes over the source's mounts if it offers them, which requires that both nodes share a kernel.
+/// Otherwise creates empty file systems for the source to fill. Fails if the task can't accept the
+/// device or inode numbers that it would get.
 fn create_filesystems(
     target: &MigrationTarget,
     task: &IncomingTask,
 ) -> Result<IncomingFilesystems> {
     let machine = &target.machine;
     if let Some(mounts) = mounts_to_take(machine, &task.identity)? {
-        // Taking a volume over replaces this node's copy. That is fine for a *base*, which only
-        // serves as the starting point of a transfer, but a failover relies on a replica.
+        // Taking a volume over replaces whatever copy of it this node has. That is fine for a
+        // *base*, an outdated copy that only serves as the starting point of a transfer. A replica
+        // must not be replaced, because a failover relies on it.
         let copies = &target.node.assignment().volumes;
         ensure!(
             task.volumes.iter().all(|volume| copies.get(&volume.dir) == Some(&VolumeAction::Base)),

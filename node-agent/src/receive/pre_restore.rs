@@ -1,4 +1,5 @@
-//! The target's side of a pre-restore: a thread that builds the task's copy from updates and pages.
+//! The target's side of a pre-restore: while the task still runs on the source, a thread builds its
+//! processes on this node (the *copy*) from the source's updates and memory pages.
 //!
 //! A failure kills the copy and nothing else. The source learns of it at the end of the round, and
 //! may go on with CRIU.
@@ -45,7 +46,8 @@ pub(crate) struct PreRestore {
     id: InstanceId,
     /// `None` for a checkpoint, and once the pre-restore has begun.
     migration: Option<(MigrationAssignment, IncomingPages)>,
-    /// One for each container, if the task's mounts are the source's own.
+    /// The permit file of each container, if the task shares its mounts with a source on the same
+    /// kernel, and otherwise empty. See [`with_permits`].
     permits: Vec<PathBuf>,
     /// The containers that are being built.
     bundles: Vec<Bundle>,
@@ -159,7 +161,9 @@ impl PreRestore {
 
     /// Starts the thread that builds the task's copy from the source's `first` update.
     fn begin(&mut self, first: Update) -> Result<()> {
+        // A pre-restore may begin only once, and only for a migration, not for a checkpoint.
         let (migration, pages) = self.migration.take().context("unexpected pre-restore")?;
+
         // The source isn't trusted to have chosen an engine that is allowed and supports the task.
         let template = &migration.task.template;
         let shares_processes = template.share_process_namespace && template.containers.len() > 1;
@@ -271,7 +275,11 @@ impl Builder {
         let _context = self.runtime.enter();
         let Self { machine, containers, .. } = &self;
 
+        // overlayfs caches the paths that the copy mounts or maps, so it would miss a change by
+        // files that arrive later. Record those paths, and fail at the next barrier or at
+        // completion if one of them has changed.
         let mut pinned = self.pin_mount_points()?;
+
         let mut copy = Target::begin(first, |number| {
             containers[&number].create_init(machine).map_err(io::Error::other)
         })?;
@@ -287,7 +295,8 @@ impl Builder {
                     self.write_pages(&mut stream, &mut copy, &mut allowance_bytes)?
                 }
                 Command::Update(update) => {
-                    // An update applies to the container that the source has last selected.
+                    // Record the files that this update maps. The update applies to the container
+                    // that the source has last selected.
                     if let Some(paths) = pinned.get_mut(&copy.selected()) {
                         paths.add(update.mapped_paths())?;
                     }
@@ -362,18 +371,21 @@ impl Builder {
     /// shim.
     fn complete(&self, copy: Target, mut state: TaskState) -> Result<()> {
         let Self { machine, containers, permits, .. } = self;
-        let inits = copy.inits();
+        let init_pids = copy.inits();
         for (number, Container { bundle, .. }) in containers {
             machine
                 .runtime
-                .attach_volumes(bundle, inits[number])
+                .attach_volumes(bundle, init_pids[number])
                 .context("failed to mount the volumes")?;
         }
 
-        // On mounts that were taken over, the original still holds its file locks. The shim takes
-        // them after the commit.
+        // There are permits only if the copy shares its mounts with the frozen original, on one
+        // kernel. The original then still holds its file locks, so they are removed from `state`,
+        // and the shim acquires them after the commit.
         let shares_files = !permits.is_empty();
         let mut deferred_locks = if shares_files { state.take_locks() } else { BTreeMap::new() };
+        // Holding the permits keeps the source from taking the mounts back in a rollback while the
+        // copy opens its files.
         with_permits(permits, || Ok(copy.complete(&state)?))?;
 
         // The main container, which has the lowest number, goes last: once its shim has it, a
@@ -381,7 +393,7 @@ impl Builder {
         for (number, Container { member, bundle, .. }) in containers.iter().rev() {
             if self.verify == Verification::Contents {
                 verify::compare(
-                    inits[number],
+                    init_pids[number],
                     &machine.freezer(member)?,
                     &dump_dir(machine, member),
                     shares_files,

@@ -65,6 +65,7 @@ pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> Instan
         }
         Err(error) => {
             tracing::warn!("failed to resume container: {error:#}");
+            // The event loop may retry as soon as it gets the event, so delay the event.
             tokio::time::sleep(RESUME_RETRY_DELAY).await;
             match exit_status(&target.machine, id).await {
                 Some((exit, reason)) => InstanceEvent::Exited { exit, stable: false, reason },
@@ -101,10 +102,11 @@ pub(super) async fn try_resume(
     task: &TaskAssignment,
 ) -> Result<Option<u64>> {
     let lease = lifecycle::wait_for_lease(&target.lifecycle, task).await?;
-    // Only the first attempt has the buffers, and only if the agent hasn't restarted since the
-    // restore.
+    // These buffers hold the task's packets from the freeze, and the time at which it began. Only
+    // the first attempt gets them, and only if the agent hasn't restarted since the restore.
     let packets = target.lifecycle.packets.take(id);
     let frozen_us = packets.as_ref().map(|packets| packets.frozen_us);
+    // This future does nothing until it is awaited below.
     let resume = resume_containers(target, id, lease);
 
     // Connecting is safe before the container runs: its sockets are restored, so no packet will
@@ -126,6 +128,8 @@ pub(super) async fn try_resume(
         }
     }
 
+    // Tests inject faults here, when the task runs but post-copy may still be fetching its memory.
+    // The task has resumed, so an injected error must not fail this function.
     if let Err(error) = target.machine.failpoint("target-filling").await {
         tracing::warn!("ignoring error after container resumed: {error:#}");
     }
@@ -142,8 +146,8 @@ async fn resume_containers(
     target.machine.blocking_for(id, move |machine, id| thaw_containers(machine, id, lease)).await
 }
 
-/// Gives a task's restored containers their lease, their regular limits and their file locks, and
-/// lets them run.
+/// Gives a task's restored containers their lease and their file locks, and lets them run. Also
+/// puts back their I/O, CPU and memory limits, which were relaxed for the restore.
 fn thaw_containers(machine: &Machine, id: &InstanceId, lease: Option<u64>) -> Result<()> {
     restore_io_limits(machine, id);
     let members = active_containers(machine, id)?;
@@ -152,8 +156,9 @@ fn thaw_containers(machine: &Machine, id: &InstanceId, lease: Option<u64>) -> Re
         take_locks(machine, id)?;
     }
 
-    // The main container, which is the first member, is resumed last: as long as it waits in its
-    // hook, a restarted agent resumes all containers again.
+    // Give every container its lease, and resume the sidecars. The main container is first in
+    // `members`, and must be resumed last: as long as it waits in its hook, a restarted agent knows
+    // that it has to resume all containers again.
     let mut containers = Vec::new();
     for member in members.iter().rev() {
         let (container, _) = live(machine, member)?;
@@ -165,7 +170,8 @@ fn thaw_containers(machine: &Machine, id: &InstanceId, lease: Option<u64>) -> Re
         containers.push(container);
     }
 
-    // This resumes the main container first, and only waits for the sidecars.
+    // Reversed again, the list starts with the main container, which is resumed here. The sidecars
+    // were resumed above, so they are only waited for.
     for container in containers.iter().rev() {
         resume_and_wait(container)?;
     }

@@ -45,15 +45,16 @@ impl fmt::Display for UnmetRequirement {
 pub(crate) fn check_requirements(
     machine: &Machine,
     copies: &BTreeMap<VolumeDir, VolumeAction>,
-    needs: &[u8],
+    demand_json: &[u8],
 ) -> Result<(TaskDemand, Vec<UnmetRequirement>)> {
     let demand: TaskDemand =
-        serde_json::from_slice(needs).context("failed to parse the task's requirements")?;
+        serde_json::from_slice(demand_json).context("failed to parse the task's requirements")?;
     let TaskDemand { ref needs, written_bytes, .. } = demand;
 
     let mut offer =
         TargetCapacity::measure(needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
-    // The reserve is off limits, but blocks that this node already has need no new space.
+    // The task may not use the node's disk reserve. On the other hand, the volume blocks that this
+    // node already has in replicas and bases need no new space, so they count as offered.
     offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes)
         + stored_volume_bytes(machine, copies, &demand);
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
@@ -62,7 +63,8 @@ pub(crate) fn check_requirements(
     blockers.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
     let mut unmet: Vec<_> = blockers.into_iter().map(UnmetRequirement::Blocker).collect();
 
-    // ext4 lets the metadata of a full layer exceed the limit slightly, so 1/32 is tolerated.
+    // Each container's writable layer must fit this node's limit. ext4 lets the metadata of a full
+    // layer exceed the limit slightly, so an excess of 1/32 is tolerated.
     let allowed_bytes = machine.limits.container_files_bytes;
     if written_bytes - written_bytes / 32 > allowed_bytes {
         unmet.push(UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes });

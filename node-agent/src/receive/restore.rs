@@ -69,8 +69,10 @@ struct Sidecar {
 }
 
 impl PreparedRestore {
-    /// Connects to the main container's shim, which is waiting to restore the task. The container's
-    /// exit is not reported until `registered` fires.
+    /// Connects to the main container's shim, which is waiting to restore the task.
+    ///
+    /// The caller fires `registered` once the node actor knows of this run of the task. The
+    /// container's exit is not reported before that, or it would be attributed to an earlier run.
     pub(crate) async fn new(
         target: &MigrationTarget,
         id: &InstanceId,
@@ -148,7 +150,8 @@ impl PreparedRestore {
         mut received: ReceivedTask,
         clock: &mut Stopwatch,
     ) -> Result<()> {
-        // Start buffering packets, unless a message of the stream has caused that, as is usual.
+        // Packets for the task must be buffered from now on. Usually a message of the migration
+        // stream has already started the buffering, and this call does nothing.
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;
 
@@ -162,7 +165,10 @@ impl PreparedRestore {
             restored.ok().context("timed out waiting for the container to be restored")??;
         clock.lap("restore processes");
 
+        // Look up the nodes of the task's TCP peers now, so that its first packets need not wait.
         resolve_peers(&self.target.machine, pid);
+
+        // The task's usage counters and its health continue from their values on the source.
         self.continue_totals(received.metadata.totals);
         if let Some(health) = received.metadata.health {
             let Self { target, id, .. } = &*self;
@@ -219,12 +225,14 @@ impl PreparedRestore {
         let target = &self.target.clone();
         let id = &self.id.clone();
 
-        // Memory that arrived as pages is filled in by a pager, which may outlast the restore.
+        // A pager copies the received pages into the processes, and may still be at work after the
+        // restore. Tell the node actor, so that the task isn't migrated again before that ends.
         if !received.memory.is_empty() {
             target.node.send_event(id, InstanceEvent::Filling).await;
         }
 
-        // Keeps the reserved device numbers from going to the mounts that CRIU creates.
+        // The node reserves device numbers for tasks' file systems. While this guard lives, the
+        // kernel can't give those numbers to the mounts that CRIU creates.
         let _setup_guard = target.machine.runtime.device_numbers().guard_setup();
         // The main container goes first, because the sidecars join its namespaces.
         start_restore(&self.container, received.memory.remove(&InstanceContainer::MAIN_NUMBER))
@@ -248,7 +256,9 @@ impl PreparedRestore {
         self.restore_processes(received).await?;
         target.machine.failpoint("target-restoring").await?;
 
-        // All sockets exist now, so the task's connections to itself can't be reset.
+        // The loopback interface was blocked, because a packet for a socket that CRIU had yet to
+        // restore would reset its connection. All sockets exist now, so unblock the interface, and
+        // have the task's connections to itself send their queued data.
         let namespace = netns_of(&init)?;
         let unblocked = blocking(move || Ok(loopback::unblock(namespace)?)).await;
         unblocked.context("failed to unblock the container's loopback interface")?;

@@ -83,12 +83,15 @@ impl PageWriter {
         needs: &TargetRequirements,
         spare_files: SpareFiles,
     ) -> Result<PageWriter> {
-        let needs_bytes = needs.memory_bytes.saturating_add(needs.huge_bytes);
-        // Large deleted files arrive as pages too, but are declared as disk space.
-        let declared_bytes = needs_bytes.saturating_add(needs.disk_bytes);
-        let reservation = target.budget.reserve(needs_bytes)?;
+        let ram_bytes = needs.memory_bytes.saturating_add(needs.huge_bytes);
+        // The thread fails if the source sends far more than it has declared. Large deleted files
+        // arrive as pages too, but are declared as disk space, so that counts as well.
+        let declared_bytes = ram_bytes.saturating_add(needs.disk_bytes);
+
+        // The node may grant less RAM than the task needs. The stores spill the rest to disk.
+        let reservation = target.budget.reserve(ram_bytes)?;
         let members = list_containers(&target.machine, id)?;
-        let store_bytes = ram_bytes_per_store(reservation.bytes, needs_bytes, members.len());
+        let store_bytes = ram_bytes_per_store(reservation.bytes, ram_bytes, members.len());
         let mut memory = TaskStores {
             stores: BTreeMap::new(),
             machine: target.machine.clone(),
@@ -104,6 +107,7 @@ impl PageWriter {
         let (commands, inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = spawn_blocking(move || apply_until_stopped(memory, inbox, declared_bytes));
 
+        // Let the migration's additional connections find the thread's queue.
         target.stores.send_modify(|stores| {
             stores.insert(id.clone(), commands.clone());
         });
@@ -206,6 +210,7 @@ fn apply_until_stopped(
     Ok(memory.stores)
 }
 
+/// Applies one command to the store of the container that it concerns.
 fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
     match command {
         StoreCommand::Pages(message) => write(memory, decode(message)?)?,
@@ -222,6 +227,7 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
             let (store, pid) = memory.store_and_pid(process)?;
             store.remove_process(pid);
         }
+        // Dray transfers the pages of these mappings itself, so CRIU's images don't have them.
         StoreCommand::Carried(message) => {
             let (store, pid) = memory.store_and_pid(message.process)?;
             store.set_excluded(pid, ranges(&message.runs)?)?;
@@ -229,6 +235,7 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
         StoreCommand::Memfd(message) => memory.add_memfd(&message)?,
         // The send fails only if the caller has stopped waiting.
         StoreCommand::Barrier(done) => drop(done.send(())),
+        // `apply_until_stopped` handles this command.
         StoreCommand::Stop => {}
     }
 

@@ -1,5 +1,9 @@
 //! Writes a migrating task's file trees and volumes to the target node's disk, one pre-copy round
 //! at a time.
+//!
+//! An *archive* is one named stream from the source: a file tree, a volume, CRIU's images or a JSON
+//! document. A *member* is one of the task's containers. A task's user namespace maps its UIDs and
+//! GIDs to a range of *host IDs*, which follows from the task's IP address.
 
 use std::fs::{Metadata, Permissions, set_permissions};
 use std::io::{BufReader, Read};
@@ -81,17 +85,18 @@ impl ArchiveDestination {
     }
 }
 
-/// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task).
-/// `files` is the previous round's destination, or `None` in the first round. `is_precopy` says
-/// that the task still runs.
+/// Unpacks one pre-copy round of an archive. `destination` is where its earlier rounds went, or the
+/// file system or volume that was opened for it before the transfer. With `None`, the archive gets
+/// an empty directory. `is_precopy` says that the task still runs.
 pub(crate) fn unpack_round(
     machine: &Machine,
     incoming: &IncomingTask,
     archive: &Archive,
-    files: Option<ArchiveDestination>,
+    destination: Option<ArchiveDestination>,
     reader: ArchiveReader,
     is_precopy: bool,
 ) -> Result<UnpackedArchive> {
+    // Find the container that the archive belongs to. `sidecar` is `None` for the main container.
     let (sidecar, archive) = archive.split();
     let member = list_containers(machine, &incoming.id)?
         .into_iter()
@@ -110,8 +115,8 @@ pub(crate) fn unpack_round(
     }
 
     machine.failpoint_blocking("target-unpacking")?;
-    let mut files = match files {
-        Some(files) => files,
+    let mut destination = match destination {
+        Some(destination) => destination,
         None => {
             let dir = empty_dir(machine, member, archive)?;
             ArchiveDestination::Tree(open_tree(machine, incoming, member, archive, &dir)?)
@@ -120,10 +125,10 @@ pub(crate) fn unpack_round(
 
     // Reading fails once the disk is down to its reserve.
     let mut reader = machine.limits.reserve.guard(reader);
-    files.apply(&mut reader, is_precopy)?;
+    destination.apply(&mut reader, is_precopy)?;
     check_and_adapt_files(machine, incoming, member, archive)?;
 
-    Ok(UnpackedArchive::Files(files))
+    Ok(UnpackedArchive::Files(destination))
 }
 
 fn read_metadata(reader: ArchiveReader) -> Result<TaskMetadata> {
@@ -147,7 +152,8 @@ fn read_page_cache(reader: ArchiveReader) -> Result<PageCache> {
         .with_context(|| "failed to parse the source's list of cached files")
 }
 
-/// Checks the files of an archive that has just been unpacked, and gives them this node's IDs.
+/// Checks the files of an archive that has just been unpacked, and adapts the host IDs in them to
+/// the range that the task has on this node.
 fn check_and_adapt_files(
     machine: &Machine,
     incoming: &IncomingTask,
@@ -158,12 +164,13 @@ fn check_and_adapt_files(
         // CRIU's images.
         Archive::Checkpoint => {
             let first_id = machine.root_id(incoming.ip)?;
-            // This must come first, because it checks that the directory contains only regular
-            // files.
+            // `restrict_access` must come first: it checks that the directory contains only regular
+            // files, so that `remap_host_ids` follows no symlink from the source.
             restrict_access(&dump_dir(machine, member), first_id)?;
             remap_host_ids(&dump_dir(machine, member), first_id)?;
         }
-        // A tmpfs has host IDs as owners, and a checkpoint may come from a task with another range.
+        // The files of a tmpfs are owned by host IDs. A checkpoint may come from a task with
+        // another range, and the owners are then shifted to this task's.
         Archive::Tmpfs(path) => {
             let first_id = machine.root_id(incoming.ip)?;
             if let Some(previous_first_id) = incoming.previous_first_id
@@ -178,6 +185,7 @@ fn check_and_adapt_files(
                 shift_owners(&tmpfs.files, previous_first_id, first_id)?;
             }
         }
+        // Processes on the host open the logs, and would follow a symlink.
         Archive::Log => ensure_regular_files(&log_dir(machine, member))?,
         Archive::PreviousLog => ensure_regular_files(&previous_log_dir(machine, member))?,
         Archive::Metadata

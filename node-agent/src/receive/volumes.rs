@@ -1,4 +1,8 @@
-//! An incoming task's volumes. Each arrives as one more snapshot of this node's replica or base.
+//! An incoming task's volumes. Each is written to this node's *copy* of the volume, as one more
+//! replication snapshot, so only the blocks that differ are sent.
+//!
+//! The copy is either a *failover replica*, which must stay usable in case the source is lost, or
+//! only a *base* to compare blocks with. [`LocalReplica`] stands for both.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -44,20 +48,22 @@ impl IncomingVolume {
         } else {
             open_for_migration(target, &local, volume)?
         };
-        // No failover relies on this copy, so it can be overwritten without an undo log.
+        // If no failover relies on the copy's current snapshot, give the snapshot up. The incoming
+        // blocks can then overwrite it without an undo log.
         if !is_failover_replica {
             replica.forget_snapshot()?;
         }
 
         if task.is_from_checkpoint() {
-            // A migration's source asks which blocks this copy has, and so starts the resync. A
-            // checkpoint has all blocks, so the resync starts here, and the answer is discarded.
+            // The copy accepts blocks only after a resync has started, which reports the blocks
+            // that it has. In a migration, the source requests that. A checkpoint has all blocks
+            // and asks nothing, so start the resync here, and discard the report.
             replica.start_resync(None, &mut io::sink())?;
         }
 
         let device = attach_volume(replica.path(), minor)?;
-        // The roles swap: the source's copy becomes the replica, so writes here must be tracked
-        // from the start.
+        // If this node had the failover replica, the roles swap, and the source's copy becomes the
+        // replica. The sender that will update it must track writes from the mount's first one.
         let sender = if is_failover_replica {
             let sender = replica.prepare_sender(&device, &local.mount_point())?;
             Some(local.reporting_gaps(sender, &target.node))

@@ -21,6 +21,7 @@ pub(super) fn warm_up_after_commit(
     migration: &MigrationAssignment,
     cache: PageCache,
 ) {
+    // A task with I/O limits isn't warmed up, because the agent's reads would bypass them.
     if cache.is_empty() || !may_warm_up(&migration.task) {
         return;
     }
@@ -39,8 +40,11 @@ pub(super) fn warm_up_after_commit(
                 return;
             }
         }
+
+        // Let the task first answer the requests that have waited through the freeze.
         tokio::time::sleep(START_DELAY).await;
 
+        // If the task isn't assigned to this node, the migration was aborted.
         let Ok(task) = target.node.task(&id) else { return };
         target.lifecycle.workers.clone().spawn(&id, move || {
             if let Err(error) = warm_up(&target, &task, &cache) {

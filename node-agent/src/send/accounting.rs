@@ -64,7 +64,8 @@ impl PageAccounting {
     pub(super) fn record_scan(&mut self, scan: &[ScannedProcess<'_>]) -> Vec<Invalidation> {
         let mut invalidations = Vec::new();
 
-        // A `fresh` process has replaced the one that had its number.
+        // Forget the processes that are gone. That includes those scanned as `fresh`, which are new
+        // or have called `exec`, so that the pages sent under their number are invalid.
         let still_exists = |process: &u32| {
             scan.iter().any(|scanned| scanned.process == *process && !scanned.fresh)
         };
@@ -80,6 +81,7 @@ impl PageAccounting {
             entry.pid = scanned.pid;
             entry.carried = scanned.carried.clone();
             entry.present_bytes = scanned.present.bytes();
+            // Newly written pages join those waiting to be sent, unless they no longer exist.
             entry.pending = entry.pending.union(scanned.written).intersect(scanned.present);
 
             let no_longer_present = entry.on_target.subtract(scanned.present);

@@ -52,7 +52,8 @@ impl<R: PageRoute> PageBatcher<R> {
             let free_bytes = R::BATCH_BYTES - self.data.len();
             let (fitting, rest) = bytes.split_at(free_bytes.min(bytes.len()));
             if self.data.capacity() - self.data.len() < fitting.len() {
-                // This reuses the buffer, once the earlier messages are gone.
+                // Make room for the whole rest of the message at once. `BytesMut` reclaims its old
+                // allocation for that if the messages that were split off it have been dropped.
                 self.data.reserve(free_bytes);
             }
 

@@ -50,6 +50,7 @@ pub(super) async fn freeze_and_dump(
     let id = freeze.candidate.member.instance.clone();
 
     let (progress, stage) = watch::channel(Stage::Running);
+    // The arms look alike, but call `run` with different engine types.
     let worker = spawn_blocking(move || match remaining.engine {
         Engine::Criu(engine) => freeze.run(engine, remaining.trees, &progress),
         Engine::PreRestore(engine) => freeze.run(engine, remaining.trees, &progress),
@@ -57,7 +58,8 @@ pub(super) async fn freeze_and_dump(
     let joined = tokio::select! {
         biased;
         joined = worker => joined,
-        // This arm never completes. It is dropped when the worker ends.
+        // While the worker runs, report a long freeze to the leader, and stop the dump if the
+        // attempt is canceled. This arm never completes, and is dropped when the worker ends.
         never = supervise_attempt(stage, &attempt, &source, &id, is_reported) => match never {},
     };
 
@@ -70,7 +72,8 @@ pub(super) async fn freeze_and_dump(
             Ok(dumped)
         }
         Err(failure) => {
-            // The next step may need the images' space.
+            // Delete the failed dump's images now, because whatever the caller does next may need
+            // their space.
             remove_dump(&source.machine, &id).await;
             Err(failure)
         }

@@ -110,8 +110,9 @@ impl HeldTask {
     }
 }
 
-/// Kills a frozen container whose task now runs on the target, and forwards its buffered packets.
-/// Does nothing if the instance is not frozen for a migration.
+/// Ends the freeze of a container that is being removed: forwards its buffered packets to the
+/// target, and has CRIU kill the processes if CRIU holds them. The caller's removal of the
+/// container kills any others. For an instance that is not frozen, only cleans up a handover.
 pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()> {
     // A target on the same kernel may have taken over the container's mounts. This goes first,
     // because a restarted agent has such a handover to clean up, but nothing in `source.frozen`.
@@ -148,12 +149,14 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
         forward_packets(source, packets);
     }
 
+    // Only the volumes are thawed. The processes stay frozen.
     thaw_volumes(volumes).await;
     if let Some(cost) = cost {
         record_freeze_cost(source, id, cost);
     }
 
-    // A copy on the same mounts can't resume until the original has released its file locks.
+    // A target on the same kernel may have taken over the container's mounts. The restored
+    // container there can't resume until this one has released its file locks.
     let was_handed_over = abandon_handover(source, id).await;
     if was_handed_over && let Err(error) = release_locks(source, id).await {
         tracing::error!("failed to release the container's file locks: {error:#}");

@@ -10,7 +10,8 @@ use dray_runtime::Handover;
 use crate::instance::{active_containers, volumes, writable_dir};
 use crate::machine::Machine;
 
-/// Describes a task's mounts, if this node may hand them over.
+/// Describes a task's mounts, so that a target on the same kernel can take them over instead of
+/// receiving copies of the files. Returns `None` if the files must be copied.
 pub(super) fn offer(
     machine: &Machine,
     id: &InstanceId,
@@ -21,8 +22,8 @@ pub(super) fn offer(
         return Ok(None);
     }
 
-    // With replication, this node's copy may become the replica, so it can't be the same file as
-    // the target's.
+    // A handover leaves only one disk image of each volume. With replication, this node's image may
+    // become the replica after the migration, so the target needs an image of its own.
     let has_replica =
         task.volumes.iter().any(|volume| assignment.volumes.contains_key(&volume.dir));
     if has_replica || task.template.replication().is_some() {

@@ -105,8 +105,9 @@ impl MigrationHistory {
         self.0.lock().bandwidth.insert(node.clone(), bandwidth);
     }
 
-    /// Records a task's freeze time, excluding the time spent waiting for memory and files to be
-    /// sent.
+    /// Records how a task's freeze time `took` compares with the time predicted from its object
+    /// `counts`. Later predictions for this task and engine are multiplied by that factor. `took`
+    /// excludes the time spent waiting for memory and files to be sent.
     pub(crate) fn record_freeze(
         &self,
         task: &TaskId,
@@ -114,15 +115,15 @@ impl MigrationHistory {
         counts: &ObjectCounts,
         took: Duration,
     ) {
-        let measured = took.div_duration_f64(counts.freeze_time());
+        let measured_factor = took.div_duration_f64(counts.freeze_time());
         let factors = &mut self.0.lock().factors;
 
         // The entry is removed and appended again, which keeps the most recent ones at the back.
         let index = factors.iter().position(|old| old.task == *task && old.engine == engine);
         let value = match index.and_then(|index| factors.remove(index)) {
             // A moving average, so that one outlier has only a quarter of the weight.
-            Some(previous) => (previous.value * 3.0 + measured) / 4.0,
-            None => measured,
+            Some(previous) => (previous.value * 3.0 + measured_factor) / 4.0,
+            None => measured_factor,
         };
 
         if factors.len() == TASKS_MAX {

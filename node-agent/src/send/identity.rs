@@ -64,6 +64,8 @@ impl TaskFiles {
             pids.extend(machine.freezer(*member)?.pids()?);
         }
 
+        // Look for files in use that would notice a change of their numbers or their birth time,
+        // such as locked files and databases.
         files.record_dependent_files(&pids)?;
         Ok(files)
     }
@@ -108,7 +110,9 @@ impl TaskFiles {
         Ok(lists)
     }
 
-    /// Records the numbers of a container's image layers, root and tmpfs mounts, and their sizes.
+    /// Records a checksum of the inode numbers in each of a container's image layers. For its root
+    /// and its tmpfs mounts, records the device number, the space in use, and whether the files can
+    /// keep their inode numbers on the target. Fails if the container has lost writes to its root.
     fn add_container(&mut self, machine: &Machine, member: &InstanceContainer) -> Result<()> {
         let bundle = machine.bundle(member)?;
         let writable = bundle.writable_layer();

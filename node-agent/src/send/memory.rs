@@ -75,8 +75,9 @@ impl MemorySender {
         self.record_scans(&scans)
     }
 
-    /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be
-    /// sent.
+    /// Records the pages that dirty page scans found, one scan for each container. Tells the target
+    /// which of its pages to discard (*invalidations*), and which memfds are new. Returns how many
+    /// bytes of memory remain to be sent.
     fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
         self.compare_time = scans.iter().map(|scan| scan.compare_time).sum();
 
@@ -181,6 +182,8 @@ impl MemorySender {
         let read = match memfd_number(process) {
             Some(number) => tracker.read_memfd(number, part, &mut |batch| batcher.add(batch)),
             None => read_pages(pid, part, &tracker.files(pid), &mut |batch| {
+                // The kernel doesn't track writes to some pages. Later scans find changes to those
+                // by comparing checksums with what was sent.
                 tracker.record_sent(pid, batch);
                 batcher.add(batch)
             }),
@@ -209,9 +212,12 @@ impl MemorySender {
             "failed to read {unread_bytes} bytes of memory of process {process}"
         );
 
-        // Zero pages aren't sent, so the target must drop any older copies of them.
-        let tried = read.delivered.union(&read.zero);
-        if let Some(invalidation) = self.accounting.record_sent(process, &tried, &read.delivered) {
+        // Mark the pages that were read as no longer pending. Zero pages aren't sent, so the target
+        // must drop any older copies of them.
+        let pages_read = read.delivered.union(&read.zero);
+        if let Some(invalidation) =
+            self.accounting.record_sent(process, &pages_read, &read.delivered)
+        {
             self.send_invalidation(invalidation)?;
         }
 
@@ -266,7 +272,8 @@ impl MemorySender {
             Some(_) | None => self.send_frozen()?,
         }
 
-        // Tell the target which mappings the CRIU images leave out.
+        // Tell the target which mappings the agent has transferred itself ("carried"), because the
+        // CRIU images leave them out.
         for (process, ranges) in self.accounting.carried() {
             self.send_control(Message::Carried(MigrateCarried { process, runs: runs(ranges) }))?;
         }

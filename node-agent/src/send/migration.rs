@@ -10,6 +10,10 @@
 //! A failure before the freeze leaves the container unchanged. After the freeze, only
 //! [`thaw::thaw`] resumes the container and only [`super::kill`] terminates it, each as decided in
 //! the Raft log.
+//!
+//! A transfer is either a migration or a checkpoint. Its *engine* is CRIU or *pre-restore*, which
+//! builds the task's processes on the target during pre-copy, and falls back to CRIU for a task
+//! that it doesn't support. A *blocker* is something about the task that prevents its transfer.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -207,8 +211,9 @@ impl Preflight {
         let mut candidate = DumpCandidate::inspect(machine, id)?;
         candidate.configure(params);
         if self.is_checkpoint {
-            // A checkpoint leaves large deleted files and huge pages to CRIU, so they add to what
-            // its images hold as *ghost files*.
+            // A migration pre-copies large deleted files and huge pages. A checkpoint leaves them
+            // to CRIU, so count them with the *ghost files*: the deleted files whose contents
+            // CRIU's images include.
             candidate.report.ghost_bytes +=
                 candidate.report.deleted_bytes + candidate.report.huge_bytes;
         } else {
@@ -228,6 +233,7 @@ impl Preflight {
             let too_slow = self.history.check_freeze(&id.task, &candidate.report.counts, limit_ms);
             blockers.extend(too_slow);
         }
+        // Some blockers apply only to CRIU, and don't count if pre-restore may be used.
         blockers.retain(|blocker| blocks(blocker, params.engine));
         ensure_no_blockers(&blockers)?;
 
@@ -271,8 +277,8 @@ impl OutgoingTransfer<'_> {
         let throttle =
             Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
         let mut remaining = self.open_senders().map_err(failed_while_running)?;
-        // This outlives each pre-copy, because it also limits how long new `exec` commands may run,
-        // and must do so until the freeze.
+        // `blockers` also limits how long new `exec` commands may run, and must do so until the
+        // freeze. It is therefore kept here, and only lent to each pre-copy.
         let mut blockers = self.transient_blockers();
         let began = Instant::now();
         let mut timeout_spent = Duration::ZERO;
@@ -343,16 +349,18 @@ impl OutgoingTransfer<'_> {
         mut pre_restore: dray_prerestore::Source,
         mut fallback: Fallback,
     ) -> Result<Engine> {
-        // Some failures of a pre-restore come too late to fall back, so after one, CRIU is
-        // preferred if it can migrate the task.
+        // Some failures of a pre-restore come too late to fall back to CRIU, and abort the
+        // migration. So that this attempt doesn't fail in the same way, use CRIU if it can migrate
+        // the task.
         let has_aborted_before = self.source.aborted_pre_restores.take(self.id).is_some();
         if has_aborted_before && matches!(fallback, Fallback::Criu(_)) {
             let cause = dray_prerestore::Error::from(Unsupported::Aborted);
             return fallback.switch_to_criu(&cause.into());
         }
 
-        // Knowing the target's vDSO saves replacing it if it is the same. Tests on one kernel skip
-        // this with the failpoint, so that it is replaced anyway.
+        // The task's vDSO needn't be replaced if the target's is identical, so give pre-restore the
+        // target's to compare. Tests that have only one kernel use the failpoint to withhold it,
+        // which makes them exercise the replacement.
         if self.source.machine.failpoint_blocking("source-comparing-vdso").is_ok() {
             pre_restore.set_target_vdso(&self.stream.target_vdso);
         }
@@ -446,8 +454,9 @@ impl OutgoingTransfer<'_> {
         MemorySender::new(trackers.collect(), self.stream.outbox.clone())
     }
 
-    /// Copies memory and files while the task runs. Can be canceled at any time, and fills in
-    /// `stats` even then.
+    /// Copies memory and files while the task runs. Returns what is left to send in the freeze, and
+    /// gives `precopy`'s blockers back. Can be canceled at any time, and fills in `stats` even
+    /// then.
     async fn run_precopy(
         &self,
         mut precopy: Precopy,
@@ -475,7 +484,8 @@ impl OutgoingTransfer<'_> {
             self.source.history.record_bandwidth(&self.request.to, converge.bandwidth());
         }
 
-        // Memory is left for post-copy only if more remains than fits into the downtime budget.
+        // Post-copy sends memory after the task has resumed on the target. Set the threshold so
+        // that it is used only if more memory remains than fits into the downtime budget.
         let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
         if is_postcopy && let Engine::Criu(criu) = &mut engine {
             criu.postcopy_threshold_bytes = Some(converge.budget_bytes(fixed_freeze_cost));
@@ -517,6 +527,8 @@ impl OutgoingTransfer<'_> {
     ) -> Result<FreezeOutcome, TransferFailure> {
         let mut retries = 0;
         let mut pre_restore_failures = 0;
+        // `freeze_and_dump` sets this flag once it has told the leader of the freeze. The freeze's
+        // deadline then leaves no time to fall back to CRIU.
         let mut is_reported_to_leader = false;
 
         loop {
@@ -543,8 +555,9 @@ impl OutgoingTransfer<'_> {
             }
             tokio::time::sleep(FREEZE_BACKOFF.delay(retries)).await;
 
-            // If the task has forked, the copy that CRIU restores may not fit its memory limit.
-            // That outlasts these quick retries, so go back to pre-copy, if this transfer may wait.
+            // If the task has forked, the processes that CRIU restores may not fit the task's
+            // memory limit. That condition outlasts these quick retries, so go back to pre-copy and
+            // wait there. A transfer that doesn't wait for blockers fails instead.
             if !unsent.engine.is_pre_restore() && self.candidate.is_over_memory_limit() {
                 if !waits_for_blockers(self.request.migration.as_ref()) {
                     return Err(failed_while_running(cause));
@@ -618,13 +631,15 @@ impl OutgoingTransfer<'_> {
 
     /// Switches `engine` from pre-restore to CRIU, which has to copy all memory again. Fails if
     /// there is no time for that, because the task's group is frozen or the leader has been told of
-    /// the freeze (`is_reported`). The task's next migration then starts with CRIU.
+    /// the freeze (`is_reported`).
     fn fall_back_to_criu(
         &self,
         engine: &mut Engine,
         cause: &anyhow::Error,
         is_reported: bool,
     ) -> Result<()> {
+        // Record the failure first, so that the task's next migration starts with CRIU if one of
+        // the steps below ends this one.
         self.source.aborted_pre_restores.put(self.id, ());
         block_in_place(|| engine.fall_back(cause))?;
 
@@ -705,7 +720,9 @@ fn precopy_policy(request: &TransferRequest, spent: Duration) -> PrecopyPolicy {
         limit: params.bandwidth_bytes_per_s,
     };
 
-    // A timeout that restarts with each progress is enforced by the leader alone.
+    // A stall timeout restarts whenever the migration makes progress, and only the leader enforces
+    // it. Any other timeout is shortened to end before the leader's deadline, because only the
+    // source can report what failed to converge.
     if params.is_stall_timeout {
         PrecopyPolicy { timeout: NEVER, ..policy }
     } else {

@@ -68,7 +68,8 @@ pub(crate) async fn serve_pages(
     let failpoint = source.machine.failpoint("source-serving-pages").await;
     failpoint.map_err(|error| PostcopyError::Transient(error).status())?;
 
-    // Only background requests are paced: a process is waiting for each of the others.
+    // The bandwidth limit applies only to a stream that fetches pages in the background. On any
+    // other stream, each request is for a page fault, and pacing would stall the faulting process.
     let limit = assigned.params.bandwidth_bytes_per_s;
     let pacer = start.background.then(|| source.pacer.limited(limit));
     let bandwidth = source.history.bandwidth(&assigned.peer);
@@ -185,7 +186,8 @@ impl PageServer {
             )));
         }
 
-        // Once the migration leaves the assignment, the processes may be killed at any time.
+        // Check for each request that the migration is still assigned to this node. Once it isn't,
+        // the processes may be killed at any time, so their memory must no longer be served.
         assigned_postcopy(&self.source, self.migration).map_err(PostcopyError::status)?;
 
         let processes = self.processes.clone();

@@ -169,18 +169,20 @@ pub(crate) async fn run_preflights(
     }
 }
 
-/// Returns a schedule for each run of a task that can be checked now, and forgets the others.
+/// Returns the check schedules of the tasks that are running and not being transferred. A task
+/// keeps its schedule from `previous`, unless it has restarted since, which makes it a new
+/// [`TaskRun`].
 fn reschedule(
     source: &MigrationSource,
     reports: &StatusReports,
-    mut before: BTreeMap<TaskRun, Schedule>,
+    mut previous: BTreeMap<TaskRun, Schedule>,
     now: Instant,
 ) -> BTreeMap<TaskRun, Schedule> {
     let mut schedules = BTreeMap::new();
     for task in reports.tasks.values().filter(|task| is_running_without_transfer(task)) {
         let instance = InstanceId { task: task.task.clone(), epoch: task.epoch };
         let run = TaskRun { instance, restarts: task.restarts };
-        let mut schedule = before.remove(&run).unwrap_or_else(|| Schedule::new(now));
+        let mut schedule = previous.remove(&run).unwrap_or_else(|| Schedule::new(now));
         // A task is marked for a recheck when a dry run or a migration of it fails.
         if source.rechecks.take(&run.instance).is_some() {
             schedule.expedite(now);
@@ -220,16 +222,17 @@ fn find_blockers(
 
     let mut blockers = candidate.report.blockers.clone();
     blockers.extend(source.check_lowered_limits(id)?);
-    // A migration ends `exec` commands and waits for forked children, so a dry run only warns about
-    // these.
+    // Two kinds of blocker don't last: a migration ends `exec` commands, and waits for a forked
+    // child that is expected to exit. A dry run only warns about these, so omit them here too.
     blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
 
     let Some(policy) = policy else { return Ok(blockers) };
     let limit_ms = freeze_limit_ms(policy);
     blockers.extend(source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
 
-    // Find out whether pre-restore supports the task only if that matters: if it is required, or
-    // would get around a blocker of CRIU's.
+    // Tasks migrate with one of two engines, CRIU or pre-restore. Find out whether pre-restore
+    // supports this task only if that matters: if the policy requires that engine, or if it would
+    // get around a blocker that only CRIU has.
     let requires_pre_restore = policy.engine == MigrationEngine::PreRestore;
     if requires_pre_restore || blockers.iter().any(Blocker::only_blocks_criu) {
         let is_plain_precopy = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)

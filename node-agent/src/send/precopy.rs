@@ -7,6 +7,10 @@
 //!
 //! The loop runs on a dedicated thread and never stops the task. Whatever the outcome, the task's
 //! original CPU quota is restored.
+//!
+//! The *controller* (`converge`) makes the decisions. The *engine* copies the memory, and is either
+//! CRIU or *pre-restore*, which builds the task's processes on the target during the rounds. If
+//! pre-restore turns out not to support the task, CRIU takes over.
 
 use std::time::{Duration, Instant};
 
@@ -101,6 +105,7 @@ impl Precopy {
             reporter.report_start(self.round_number());
         }
 
+        // Ask the target what it already has of each volume, so that the rounds skip those blocks.
         self.trees.volumes.resync(&self.stream)?;
         self.send_logs()?;
         let mut state = RoundState {
@@ -118,7 +123,8 @@ impl Precopy {
                     self.throttle_task(permille)?;
                     self.run_round(&mut state)?;
                 }
-                // A pre-restore needs its first round, however little there is to send.
+                // A pre-restore can't freeze the task before its first round has built the
+                // processes on the target, so run that round however little there is to send.
                 PrecopyAction::Idle { .. } if self.engine.needs_round() => {
                     self.run_round(&mut state)?;
                 }
@@ -151,13 +157,15 @@ impl Precopy {
     /// Does the work that must come before the freeze for which the controller asks. Returns
     /// whether the task can be frozen now. If not, the controller must decide again.
     fn prepare_for_freeze(&mut self, state: &mut RoundState) -> Result<bool> {
-        // A pre-restore needs its first round, however little there is to send.
+        // A pre-restore can't freeze the task before its first round has built the processes on the
+        // target, so run that round however little there is to send.
         if self.engine.needs_round() {
             self.run_round(state)?;
             return Ok(false);
         }
 
-        // Something transient blocks the freeze. Keep the target up to date meanwhile.
+        // Something transient, such as a busy socket, blocks the freeze. Wait for it to pass, and
+        // keep the target up to date meanwhile if the migration's mode has pre-copy rounds.
         if self.should_postpone_freeze(state)? {
             let pause = self.blockers.pause();
             if self.converge.is_precopy() {
@@ -172,8 +180,11 @@ impl Precopy {
             return Ok(true);
         }
 
+        // The search for blockers above takes longer than a pre-restore's whole freeze. Send what
+        // the task has changed in that time now, so that it doesn't lengthen the freeze.
         self.catch_up(state)?;
-        // If CRIU has taken over during those rounds, its pre-copy starts from nothing.
+        // If CRIU has taken over during those rounds, it has copied no memory yet, so the task
+        // isn't ready to be frozen.
         Ok(self.engine.is_pre_restore())
     }
 
@@ -236,7 +247,9 @@ impl Precopy {
             memory_bytes,
             files,
             dirtied_in: previous_scan.map_or(Duration::ZERO, |previous| now - previous),
-            // A cost that was measured for this task already includes the time for shared memory.
+            // The freeze also has to compare the task's shared memory. A freeze time that was
+            // measured for this task already includes that, so take the larger of the two costs,
+            // not their sum.
             fixed: self.fixed_freeze_cost().max(self.engine.shared_memory_cost()),
             ..state.measured
         };
@@ -304,7 +317,9 @@ impl Precopy {
     fn run_round_and_pause(&mut self, state: &mut RoundState, pause: Duration) -> Result<()> {
         let started = Instant::now();
         let number = self.round_number();
-        // Set again below, if this round is complete.
+        // `cleaned_bytes` is the dirty memory that a complete round of a pre-restore has dealt
+        // with, which the controller uses to estimate the freeze. Clear the previous round's value,
+        // in case this round doesn't complete.
         state.measured.cleaned_bytes = 0;
 
         // The target must know of a new memfd before its pages arrive on the parallel connections.
@@ -312,6 +327,7 @@ impl Precopy {
             self.sync_with_target(number)?;
         }
 
+        // Content is counted before compression, and link bytes as they are sent.
         let link_bytes_before = self.stream.outbox.sent().total();
         let content_bytes_before = self.stream.outbox.content();
         let timeout_at = state.began + self.converge.timeout();
@@ -403,18 +419,22 @@ impl Precopy {
         timeout_at: Instant,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<bool> {
-        // First the pages that were sent on the parallel streams.
+        // Wait for the pages on the parallel connections first. Otherwise the next round's copy of
+        // a page could overtake this round's.
         self.stream.outbox.block_on(self.stream.flush(number))??;
 
         let cancel_at = self.converge.cancels_on_timeout().then_some(timeout_at);
         if cancel_at.is_some_and(|cancel_at| Instant::now() >= cancel_at) {
             return Ok(false);
         }
-        // The freeze is due, so the bandwidth limit would only delay it.
+
+        // The round was cut short, so the freeze or a cancellation comes next. Send what is still
+        // queued at full speed, because the bandwidth limit would only delay that.
         if !should_continue() {
             self.stream.outbox.lift_limit();
         }
 
+        // Mark the round's end on the main stream, which the target acknowledges.
         self.stream.outbox.put(OutboxItem::round(number))?;
         self.wait_stored(number, cancel_at)
     }

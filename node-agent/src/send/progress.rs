@@ -26,8 +26,8 @@ impl ProgressReporter {
         );
     }
 
-    /// Publishes a migration's progress, with the dirty rate, bandwidth and freeze time estimated
-    /// after a pre-copy round.
+    /// Publishes a migration's progress, with the dirty rate, bandwidth and freeze time that
+    /// `decision` estimates. `round` is the number of the next pre-copy round, counted from 1.
     pub(super) fn report_decision(
         &self,
         decision: &PrecopyDecision,
@@ -39,12 +39,14 @@ impl ProgressReporter {
             round,
             remaining_bytes,
             dirty_bytes_per_s: estimate.dirty_rate,
-            // Before the first round, the estimate is only an assumption.
+            // Until a round has been sent, the estimated bandwidth is only an assumption, so report
+            // it as unknown.
             bandwidth_bytes_per_s: if round > 1 { estimate.bandwidth } else { 0 },
             estimated_freeze_us: micros(estimate.freeze),
             estimated_memory_us: micros(estimate.memory),
             estimated_files_us: micros(estimate.files),
-            // The estimate has the CPU time that the task keeps, and the status what it loses.
+            // Convert the share of CPU time that the task keeps, in permille, to the share that it
+            // loses, in percent.
             throttle_percent: (1000 - estimate.throttle_permille.min(1000)) / 10,
             ..TransferStatus::default()
         };

@@ -46,7 +46,8 @@ pub(super) async fn send_final_state(
     let started = Instant::now();
     let id = &candidate.member.instance;
 
-    // Start the background reads that the metadata needs.
+    // Start the background reads that the metadata needs: the task's external connections
+    // (`flows`), if the list from the start of the dump is too old, and its usage totals.
     if is_connection_list_stale(&dumped) {
         dumped.flows = external_flows(source, candidate);
     }
@@ -77,15 +78,17 @@ pub(super) async fn send_final_state(
     };
 
     // A target that shares this node's kernel may take over the mounts, instead of copies of their
-    // files. This isn't awaited, so that a cancellation can't let the task be thawed halfway.
+    // files. The handover blocks in place instead of being awaited: if this future were canceled at
+    // an await, the task could be thawed while its mounts are being handed over.
     if stream.takes_mounts {
         tokio::task::block_in_place(|| super::handover::begin(&source.machine, id))?;
     }
 
     let (freeze_guards, mut volume_sender) =
         source.machine.blocking(move |machine| final_archives.send(machine)).await?;
-    // Keep the volumes frozen until the migration commits or aborts. If it already has, the task
-    // has no entry to keep the guards, and dropping them thaws the volumes.
+    // Keep the volumes frozen until the migration commits or aborts, by storing their guards with
+    // the frozen task. If the migration has already been decided, `source.frozen` has no entry for
+    // the task, so `edit` drops the guards, which thaws the volumes.
     source.frozen.edit(id, |container| container.volumes = freeze_guards);
     stream.received().await?;
     volume_sender.confirm();
@@ -140,8 +143,9 @@ struct FinalArchives {
 
 impl FinalArchives {
     /// Sends the metadata, the CRIU images and the volumes' last blocks, and ends the stream.
-    /// Returns the guards that keep the volumes frozen, and their sender, which awaits
-    /// confirmation.
+    ///
+    /// Returns the guards that keep the volumes frozen, and the volumes' sender. The caller must
+    /// call `confirm` on that sender once the target has acknowledged the stream.
     fn send(mut self, machine: &Machine) -> Result<(Vec<VolumeFreezeGuard>, VolumeSender)> {
         let mut writer = self.outbox.archive(Archive::Metadata.to_string());
         serde_json::to_writer(&mut writer, &self.metadata)?;
@@ -163,16 +167,17 @@ impl FinalArchives {
             self.trees.send_frozen()?;
         }
 
-        let frozen = match self.volumes {
-            Some(frozen) => frozen,
+        // Volumes that are frozen have been sent completely. Otherwise freeze and send them now.
+        let freeze_guards = match self.volumes {
+            Some(guards) => guards,
             None => self.trees.finish_volumes()?,
         };
         if self.with_checksums {
-            self.trees.send_checksums(&frozen)?;
+            self.trees.send_checksums(&freeze_guards)?;
         }
 
         self.outbox.put(OutboxItem::End)?;
-        Ok((frozen, self.trees.into_volumes()))
+        Ok((freeze_guards, self.trees.into_volumes()))
     }
 }
 

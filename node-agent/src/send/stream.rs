@@ -98,27 +98,30 @@ impl MigrationStream {
     ) -> Result<MigrationStream> {
         let mut target =
             rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
-        // First ask the target what it offers for the task's requirements.
-        let mut demand = candidate.requirements(&source.machine, id, migration.params)?;
-        let refused = |status| target_error(migration, &status);
+        // Send the target what the task requires of a node. Its offer says which protocol versions
+        // it speaks, and how it would take over the task's files.
+        let mut requirements = candidate.requirements(&source.machine, id, migration.params)?;
+        let to_error = |status| target_error(migration, &status);
         let offer = target
-            .offer(OfferRequest { needs: serde_json::to_vec(&demand)?.into() })
+            .offer(OfferRequest { needs: serde_json::to_vec(&requirements)?.into() })
             .await
-            .map_err(refused)?;
+            .map_err(to_error)?;
         let source_name = &source.machine.config.name;
         let version = version::choose(source_name, &migration.peer, offer.get_ref())?;
 
         let OfferResponse { renumbers_files, takes_mounts, unknown_layers, vdso, .. } =
             offer.into_inner();
-        // The target needs the inode numbers of the image layers that it numbers differently.
+        // The task's files should keep their inode numbers. The offer lists the image layers that
+        // the target numbers differently, so add this node's numbers for those to the requirements,
+        // which the stream's first message repeats.
         let files = candidate.files.clone();
-        demand.identity.layer_inodes =
+        requirements.identity.layer_inodes =
             source.machine.blocking(move |_| files.layer_inodes(&unknown_layers)).await?;
 
         let pacer = source.pacer.limited(migration.params.bandwidth_bytes_per_s);
-        let first = start_message(migration, serde_json::to_vec(&demand)?, version);
+        let first = start_message(migration, serde_json::to_vec(&requirements)?, version);
         let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
-        let responses = target.migrate(messages).await.map_err(refused)?;
+        let responses = target.migrate(messages).await.map_err(to_error)?;
 
         Ok(MigrationStream {
             renumbers_files,

@@ -86,13 +86,16 @@ impl DumpCandidate {
             return Ok(main);
         }
 
-        // With several containers, each blocker must name its own. `add` does that, so the task's
-        // report starts empty, and the main container's is added like the others.
+        // With several containers, each blocker must say which container it is in. `add` labels the
+        // blockers with the name, so take the main container's report out, and add it back like
+        // those of the sidecars.
         let main_report = std::mem::take(&mut main.report);
         main.report.add(&main.member.name, main_report);
         for member in sidecar_members {
             let mut sidecar = DumpCandidate::inspect_container(machine, member, check)
                 .map_err(|error| member.error_context(error))?;
+            // Every sidecar shares the main container's network namespace. Some also share its PID
+            // namespace.
             sidecar.spec.shares = Some(if sidecar.pid_namespace()? == main.pid_namespace()? {
                 SharedNamespaces::Processes
             } else {
@@ -107,9 +110,15 @@ impl DumpCandidate {
         Ok(main)
     }
 
-    /// Adds what a migration needs but a checkpoint doesn't: the offer to hand the task's mounts
-    /// over, and the blockers on shared paths, such as file locks. The mount points of those paths
-    /// are kept, so that the locks can be checked again at the freeze.
+    /// Adds what a migration needs but a checkpoint doesn't:
+    ///
+    /// - An offer of the task's mounts, which a target on the same kernel can take over instead of
+    ///   copying the files.
+    /// - The blockers on *shared* host paths, which are on a file system that several nodes mount:
+    ///   a file lock, or a container that sees another file system there than its node does.
+    ///
+    /// The mount points of the shared paths are kept, so that the locks can be checked again at the
+    /// freeze.
     pub(crate) fn for_migration(
         mut self,
         machine: &Machine,
@@ -126,7 +135,8 @@ impl DumpCandidate {
                 continue;
             };
 
-            // The scheduler migrates only tasks whose host paths are all shared.
+            // The scheduler migrates only tasks whose host paths are all shared, so every host path
+            // here counts as shared.
             let mounts = candidate.host_mounts(machine, &container.host_paths)?;
             candidate.shared_mounts = mounts.keys().cloned().collect();
             let mut blockers = confirm_shared_locks(&candidate.spec, &candidate.shared_mounts)?;

@@ -44,8 +44,9 @@ pub(crate) async fn take_checkpoint(
     cancel: &CancellationToken,
 ) -> InstanceEvent {
     let job = CheckpointJob { source, id, assigned, cancel, began: Instant::now() };
-    // Dropping `temp_file` removes an incomplete file. That is slow, so it is only borrowed here,
-    // and dropped after the error handling below has lifted the task's throttle.
+    // Dropping `temp_file` removes an incomplete file, which is slow. The pre-copy may have
+    // throttled the task, which shouldn't stay throttled for that long. So `temp_file` is only
+    // borrowed here, and dropped after the error handling below has lifted the throttle.
     let temp_file = source.checkpoints.store.temp_file();
     let taken = match &temp_file {
         Ok(path) => job.run(path).await,
@@ -92,6 +93,7 @@ impl CheckpointJob<'_> {
         // A checkpoint holds CRIU's images, whatever engine the workload migrates with.
         let params = MigrationParams { engine: MigrationEngine::Criu, ..params };
         let candidate = preflight(source, id, params, None).await.map_err(failed_while_running)?;
+        // A sensitive file is one that the task has locked, or has open as a database.
         let had_locks = candidate.files.identity.sensitive_file.is_some();
         let writer =
             self.create_file(temp_file, &candidate, params).await.map_err(failed_while_running)?;
@@ -122,7 +124,8 @@ impl CheckpointJob<'_> {
         Ok(InstanceEvent::Captured { file, stats, frozen })
     }
 
-    /// Creates the checkpoint file and writes its header.
+    /// Creates the checkpoint file and writes its header. An incremental checkpoint builds on an
+    /// earlier one, its base, so the files of the base and of its own bases are loaded first.
     async fn create_file(
         &self,
         path: &Path,
@@ -139,7 +142,8 @@ impl CheckpointJob<'_> {
         let base_digest = self.assigned.subject.base.as_ref();
         let base_digest = base_digest.and_then(|base| self.source.checkpoints.digest(base));
         let demand = candidate.requirements(&self.source.machine, self.id, params)?;
-        // A restore always has copies of the files, so refuse now a task that couldn't use them.
+        // A restored task gets copies of its files, which have new birth times. If the task depends
+        // on a birth time, refuse now rather than write a checkpoint that can't be restored.
         demand.identity.admit_copy()?;
 
         let header = CheckpointHeader {
@@ -188,6 +192,7 @@ impl CheckpointJob<'_> {
             Ok(file)
         };
         let file = self.source.checkpoints.blocking(finish).await?;
+        // Add the new file to the list that this node reports to the leader.
         refresh(&self.source.checkpoints).await;
 
         Ok((file, stats))
@@ -242,7 +247,8 @@ fn write(
     done.map(|()| writer)
 }
 
-/// Writes messages up to `End`, and answers those for which the sender waits.
+/// Writes a migration stream's messages to the checkpoint file, up to and including `End`. The
+/// sender waits for a migration's target to answer some of them, so this answers in its place.
 fn write_all(
     writer: &mut CheckpointWriter,
     messages: &mut CheckpointMessages,
@@ -267,6 +273,8 @@ fn write_all(
                 };
                 respond(migrate_response::Message::Stored(stored));
             }
+            // The sender asks whether it may freeze the task. A file needs no preparation, so agree
+            // at once. The answer carries the target's time, for comparing the two clocks.
             Some(Message::Freezing(_)) => respond(migrate_response::Message::Ready(unix_us())),
             Some(Message::End(_)) => {
                 respond(migrate_response::Message::Received(true));

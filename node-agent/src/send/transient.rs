@@ -81,6 +81,7 @@ impl TransientBlockers {
 
     /// Returns whether the task has blockers that may still pass, and fails once one has outlasted
     /// its timeout. `waited` is the time since the task was otherwise ready to be frozen.
+    /// `is_urgent` means that the freeze is overdue, so blockers get at most [`URGENT_TIMEOUT`].
     fn has_blockers(
         &mut self,
         engine: MigrationEngine,
@@ -101,6 +102,8 @@ impl TransientBlockers {
         ensure_no_blockers(&self.expired_blockers(is_urgent))
             .with_context(|| format!("gave up after waiting {} s", waited.as_secs()))?;
 
+        // An `exec` command may never end by itself, so set a deadline at which it is killed. Later
+        // calls don't extend the deadline.
         if let Some(execs) = &self.execs
             && self.found.iter().any(Blocker::is_exec)
         {

@@ -74,28 +74,32 @@ impl FileSender {
     /// and timestamps only. Also returns how much was read since the last scan.
     pub(super) fn scan(&mut self) -> Result<FileMeasurement> {
         let started = Instant::now();
-        let mut files = FileMeasurement::default();
+        let mut measurement = FileMeasurement::default();
         let mut total_read = FileReadStats::default();
         for (archive, tree) in &mut self.trees {
             let pending =
                 tree.pending().with_context(|| format!("failed to scan archive `{archive}`"))?;
-            // Saturate, because a sparse file can have any apparent size.
+            // Each new inode number of a tmpfs takes the target time to reach. Counting that time
+            // as bytes to send gets the work done before the freeze. The sums saturate, because a
+            // sparse file can have any apparent size.
             let inode_bytes = pending.new_inodes.saturating_mul(TMPFS_INODE_COST_BYTES);
             let send_bytes = pending.send_bytes.saturating_add(inode_bytes);
-            files.send_bytes = files.send_bytes.saturating_add(send_bytes);
-            files.read_bytes = files.read_bytes.saturating_add(pending.read_bytes);
+            measurement.send_bytes = measurement.send_bytes.saturating_add(send_bytes);
+            measurement.read_bytes = measurement.read_bytes.saturating_add(pending.read_bytes);
 
             total_read.bytes = total_read.bytes.saturating_add(tree.read_stats().bytes);
             total_read.took += tree.read_stats().took;
         }
-        files.send_bytes = files.send_bytes.saturating_add(self.volumes.flush_and_scan()?);
+        measurement.send_bytes =
+            measurement.send_bytes.saturating_add(self.volumes.flush_and_scan()?);
 
-        // The trees count their reads since they were opened.
+        // The trees' read counters are totals since they were opened, so subtract the totals of the
+        // previous scan.
         let previous_read = std::mem::replace(&mut self.read, total_read);
-        files.last_read_bytes = total_read.bytes.saturating_sub(previous_read.bytes);
-        files.last_read_time = total_read.took.saturating_sub(previous_read.took);
+        measurement.last_read_bytes = total_read.bytes.saturating_sub(previous_read.bytes);
+        measurement.last_read_time = total_read.took.saturating_sub(previous_read.took);
 
-        Ok(FileMeasurement { scan_time: started.elapsed(), ..files })
+        Ok(FileMeasurement { scan_time: started.elapsed(), ..measurement })
     }
 
     /// Sends changed files and volume blocks while `should_continue` returns true. Directory trees
@@ -154,7 +158,9 @@ impl FileSender {
     /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem
     /// is slow, so this runs during the CRIU dump. `dumped` gets a message when the dump ends.
     ///
-    /// `freezing` is set if the volumes are already being frozen, as in a pre-restore.
+    /// `freezing` is set if the volumes are already being frozen in the background. That is the
+    /// case in a pre-restore, the migration engine that works without CRIU. If the result has no
+    /// frozen volumes, the caller must call `finish_volumes` after the dump.
     pub(super) fn finish(
         mut self,
         freezing: Option<FreezingVolumes>,
@@ -170,8 +176,9 @@ impl FileSender {
         self.flush_logs();
         self.send_frozen()?;
 
-        // A pre-restore runs no CRIU that could write to the volumes, so they are completed at
-        // once. The early guards keep them frozen until `finish_volumes` has its own.
+        // A pre-restore runs no CRIU that could write to the volumes, so there is no dump to wait
+        // for. The guards of the background freeze keep the volumes frozen until `finish_volumes`
+        // has its own.
         if let Some(freezing) = freezing {
             let _guards = Handle::current().block_on(freezing)??;
             let volumes = Some(self.finish_volumes()?);
@@ -184,8 +191,8 @@ impl FileSender {
         let mut volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
         let took = started.elapsed();
 
-        // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to
-        // deleted files.
+        // Wait briefly for the dump to end. If it doesn't, CRIU may be blocked on a frozen volume,
+        // where it creates links to deleted files, so the volumes must be thawed.
         if dumped.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             // Dropping the guards thaws the volumes. They are frozen again after the dump.
             volumes = None;

@@ -64,12 +64,14 @@ impl VolumeSender {
 
         let mut tracked = Vec::new();
         for (name, local) in volumes(machine, transfer.id)? {
+            // A volume that has no disk image has no blocks to send.
             if !local.image().try_exists()? {
                 continue;
             }
 
-            // If the target has the volume's replica, replication's sender already knows which
-            // blocks it lacks. Otherwise tracking starts now.
+            // If the volume is being replicated to the migration's target, use replication's
+            // sender, which already knows which blocks the replica lacks. Otherwise create a sender
+            // for this transfer alone, which starts tracking now.
             let source = match local.dir_name().and_then(|dir| assignment.volumes.get(&dir)) {
                 Some(VolumeAction::Send { replica_dir, .. })
                     if assignment.migrates_into(replica_dir) =>
@@ -99,16 +101,17 @@ impl VolumeSender {
         for Volume { source, image, name_to_resync, .. } in &mut self.0 {
             let Some(name) = name_to_resync.take() else { continue };
 
-            // Two copies have a link if both have been tracked since they were last compared. Its
-            // ID saves the target from sending checksums.
+            // This copy and the target's have a *link* if the writes to both have been tracked
+            // since they were last compared. If the target recognizes the link's ID, it only lists
+            // the blocks that have changed, instead of sending a checksum of every block.
             let link = source.link().map(|link| link.0);
             stream
                 .outbox
                 .put(OutboxItem::Control(Message::Volume(MigrateVolume { name, link })))?;
 
-            // Comparing counts as progress, which restarts a stall timeout. It is capped at the
-            // image's size, so that a target can't keep the migration alive with an endless
-            // baseline.
+            // Comparing a large volume takes long and sends nothing, so count the compared bytes as
+            // progress, or the migration would time out as stalled. Count at most the image's size,
+            // so that a target can't keep the migration alive with an endless baseline.
             let mut uncounted_bytes = image.metadata()?.len();
             source.resync(&mut chunk_reader(|| {
                 let chunk = stream.outbox.block_on(stream.baseline())??;
@@ -156,8 +159,9 @@ impl VolumeSender {
         Ok(())
     }
 
-    /// Tells the target what is cached of the volumes, unless the processes would notice their
-    /// files being opened.
+    /// Tells the target which parts of the volumes' files are in the page cache, so that it can
+    /// read them in after the commit. Listing them opens the files, so a volume is left out if the
+    /// task's processes (`pids`) would notice that, through an inotify watch or a lease.
     pub(super) fn send_page_cache(
         &self,
         outbox: &Outbox,

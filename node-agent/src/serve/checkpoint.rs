@@ -161,15 +161,16 @@ fn validate_and_store(
         chain.header().subject.base.is_none(),
         "the checkpoint is incremental and its base is missing"
     );
-    // A replay that discards its messages checks that each of them can be rebuilt.
+    // The file stores a migration stream. Rebuild each of its messages and discard it, only to find
+    // out whether the file is intact.
     chain.replay(&mut |_| Ok(()))?;
 
     let header = chain.header().clone();
     let trailer = *chain.trailer();
     let file = describe(path, trailer.at_ms)?;
 
-    // Protect the checkpoint before adding it to the store, or it would be garbage-collected as
-    // unassigned.
+    // The node deletes stored checkpoints that its assignment doesn't list, and the scheduler
+    // doesn't know this one yet. So mark it as expected before adding it to the store.
     checkpoints.expected.insert(name.clone());
     checkpoints.store.commit_new(path, name, &file)?;
     Ok(StoredCheckpoint {

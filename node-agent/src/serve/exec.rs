@@ -156,8 +156,8 @@ async fn forward_until_exit(
 ) {
     let forwarding =
         join_all(outputs.iter().map(|output| forward_output(output, exit_fd, responses)));
-    // A command that has exited doesn't block a migration, however slowly its client reads, so its
-    // eviction never completes.
+    // A command that has exited doesn't block a migration, however slowly its client reads. So
+    // ignore the eviction in that case, by never completing, and let the client get all the output.
     let evicted = async {
         evicted.await;
         let has_exited = exit_fd.readable().now_or_never().is_some();
@@ -173,12 +173,14 @@ async fn forward_until_exit(
         () = evicted => false,
     };
 
-    // Dropping `exec` kills the command if it is still running, and waits for its helper process.
+    // Both branches of `reap` block, so it runs on a thread. The second one only drops `exec`,
+    // which kills the command if it is still running, and waits for its helper process.
     let reap = move || if has_exited { Some(exec.wait()) } else { None };
     let Ok(exit_result) = spawn_limited(reap).await else { return };
     let final_response = match exit_result {
         Some(Ok(exit)) => Ok(ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) }),
         Some(Err(error)) => Err(refused(error)),
+        // The command was evicted, or else the client has disconnected and won't get this error.
         None => Err(Status::failed_precondition(
             "the command was killed because its task is migrating to another node; run it again",
         )),
@@ -195,6 +197,8 @@ async fn forward_output(
 ) -> Option<()> {
     let send =
         |bytes: Vec<u8>| responses.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
+    // A background process may keep the output open forever, so don't rely on its end. Stop a short
+    // time after the command has exited.
     let mut grace_expired = std::pin::pin!(async {
         let _exited = exit_fd.readable().await;
         tokio::time::sleep(OUTPUT_GRACE).await;
@@ -211,8 +215,9 @@ async fn forward_output(
         }
     }
 
-    // The command has exited, but with a slow client, the pipe may still hold its output. `read`
-    // fails once the pipe is empty. Anything beyond the pipe's capacity is from other processes.
+    // The command has exited, but with a slow client, the pipe may still hold its output. Drain the
+    // pipe until `read` fails because it is empty. Read no more than its capacity, because anything
+    // beyond that is from background processes, which could write forever.
     let mut bytes_left = rustix::pipe::fcntl_getpipe_size(fd).unwrap_or(TERMINAL_BYTES_MAX);
     while bytes_left > 0 {
         let bytes = read(fd.get_ref()).ok()?;

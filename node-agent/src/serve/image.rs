@@ -41,6 +41,7 @@ pub(super) async fn import(
 
     let importer = images.clone();
     let imported = blocking(move || import_archive(&importer, reader, reference)).await;
+    // Report the node's new list of images to the leader.
     images::refresh(images).await;
     // A failed import may have left blobs and layers that no image references.
     if imported.is_err() {
@@ -75,7 +76,8 @@ fn import_archive(
     let machine = &images.machine;
     let store = &images.machine.images;
 
-    // The archive may have to be read twice.
+    // Store the upload in a file, because it is read a second time if it turns out to be a plain
+    // root filesystem.
     let max_bytes = machine.limits.image.max_bytes;
     let mut archive = spool_to_file(machine, &mut reader, max_bytes)?;
 

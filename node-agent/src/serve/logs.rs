@@ -51,10 +51,10 @@ pub(super) async fn logs(
         )));
     }
 
-    // Between two runs there is no current log, and the most recent one is the previous run's. A
-    // client that follows the log waits for the next run instead.
-    let is_between_runs = || !current.is_dir();
-    let reads_previous = request.previous || (!request.follow && is_between_runs());
+    // While a container waits to be restarted, it has no current log, so its previous log is the
+    // most recent one. A client that follows the log waits for the restart instead.
+    let awaits_restart = || !current.is_dir();
+    let reads_previous = request.previous || (!request.follow && awaits_restart());
     let dir = if reads_previous { previous } else { current };
 
     let (responses, stream) = mpsc::channel(2);
@@ -87,7 +87,7 @@ fn newest_instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, St
 /// Whether a container may still write to its log on this node. False once it has migrated away, or
 /// has exited and won't restart.
 fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
-    // This is a sidecar that must not run again.
+    // A sidecar that has completed is never restarted, so it writes nothing more.
     if member.is_complete(&agent.machine) {
         return false;
     }
@@ -103,20 +103,22 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
     let is_running =
         state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
     // A sidecar or init container has this record if it has exited while the task runs on.
-    let finished = member.finished(&agent.machine);
-    let is_restart_pending = finished.as_ref().is_some_and(|finished| finished.restart.is_some());
+    let exit_record = member.finished(&agent.machine);
+    let is_restart_pending = exit_record.as_ref().is_some_and(|record| record.restart.is_some());
 
     let own_exit = match state.and_then(|state| state.exit) {
         Some(exit) => Some(model_exit(&exit)),
-        None => finished.map(|finished| finished.exit),
+        None => exit_record.map(|record| record.exit),
     };
-    // A container that isn't running shares the task's fate. For example, if an init container
-    // failed, the other containers never start.
+    // If something else has ended the task, a container that isn't running restarts only with the
+    // task, so the task's exit decides. For example, if an init container has failed, the other
+    // containers never start, and have no exit of their own.
     let exit = match exit_cause(&agent.machine, id) {
         Some(cause) if !is_running => Some(cause.exit),
         _ => own_exit,
     };
 
+    // The log may grow if there has been no exit yet, or if a restart will follow the exit.
     let is_unhealthy = task_health(&agent.machine, id).is_unhealthy();
     is_restart_pending
         || exit.is_none_or(|exit| should_restart(&restart_policy, &exit, is_unhealthy))
@@ -136,7 +138,8 @@ async fn send(
         read: None,
     };
 
-    // A task may write faster than its log is read, so the end must be fixed beforehand.
+    // Note where the log ends now, and read only that far at first. A task may write faster than
+    // its log is read, so the reader might otherwise never reach the end.
     let after = request.after;
     let (end, log) =
         spawn_limited(move || anyhow::Ok((end_position(&dir)?, LogReader::open(&dir, after)?)))

@@ -1,5 +1,6 @@
-//! Runs the commands of a rolling maintenance: one at a time, each attempt at most once, and none
-//! again that has succeeded.
+//! Runs the commands of a rolling maintenance, one at a time. A *job* is one command that must
+//! succeed once, and the scheduler may make several *attempts* at it. Each attempt runs at most
+//! once, and none runs after its job has succeeded.
 //!
 //! A command may restart the agent, so it runs in a process group of its own and leaves its outcome
 //! in files:
@@ -67,7 +68,8 @@ pub(super) fn run_command(
 ) -> Result<RunCommandResponse> {
     let config = &machine.config.maintenance;
     let command = match request.command.as_ref().context("the request has no command")? {
-        // The machine has rebooted already, so the command must not run again.
+        // The boot ID has changed, so the machine has rebooted already and must not do so again. No
+        // outcome is needed, because the scheduler ends the step when it sees the new boot ID.
         Command::RebootFrom(boot_id) if *boot_id != machine.about.boot_id => {
             return Ok(RunCommandResponse::default());
         }
@@ -100,6 +102,7 @@ pub(super) fn run_command(
 
     let outcome = match end {
         // A reboot command may be killed by the shutdown that it has started, which is no failure.
+        // Report no outcome, so that the scheduler keeps waiting for the reboot.
         Some(CommandEnd::Interrupted { .. }) if is_reboot => None,
         end => end.map(Outcome::from),
     };

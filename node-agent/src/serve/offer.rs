@@ -59,8 +59,8 @@ fn offer(
         ..OfferResponse::default()
     };
 
-    // If this node takes over the source's mounts, the files keep their device and inode numbers,
-    // which is all that the rest is about.
+    // The rest of this function checks whether copies of the task's files would keep their device
+    // and inode numbers. If this node takes over the source's mounts, no files are copied.
     if mounts_to_take(machine, &demand.identity)?.is_some() {
         return Ok(OfferResponse { takes_mounts: true, ..offer });
     }
@@ -72,6 +72,7 @@ fn offer(
     offer.unknown_layers = layers.filter(|layer| !local_layers.contains(layer)).copied().collect();
 
     let device_change = why_devices_change(machine, &demand.identity)?;
+    // A change of numbers is only a warning if the task can accept it, and otherwise a blocker.
     match demand.identity.admit_migration(device_change) {
         // The files keep their numbers.
         Ok(None) => {}

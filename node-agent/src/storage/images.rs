@@ -175,12 +175,14 @@ async fn fetch_missing(images: &Images, wanted: &[ImageAssignment]) -> bool {
 async fn remove_unused(images: &Images, unused: &[ImageAssignment]) -> Removal {
     let mut removal = Removal::default();
     for image in unused {
-        // The assignment may have changed during the fetches.
+        // The caller has fetched images since it listed `unused`. That can take long, so check that
+        // the current assignment doesn't need the image again.
         if !is_still_unused(images, image) {
             continue;
         }
-        // An image that has just been imported again is spared for now. Only superseded images are
-        // unused, and their reference is already pinned.
+        // The leader may not know yet that the image has just been imported again. Keep it until
+        // the leader assigns it or the import's grace period ends.
+        // Only superseded images are unused, so `reference` is pinned, like the imports.
         if images.pending_imports.all().contains(&image.reference) {
             removal.needs_retry = true;
             continue;

@@ -342,8 +342,8 @@ impl Template {
 
     /// Returns this template with those values from `to` that can change while a task runs:
     /// resources, placement rules, volume sizes, ports, and the stop and restart settings. A
-    /// volume's replica count is fixed when the task starts, because the node must know what
-    /// happens to the task on node loss.
+    /// volume's replica count isn't taken from `to`: it decides what happens to the task on node
+    /// loss, which the node must know from the task's start.
     #[must_use]
     pub fn updated_in_place(&self, to: &Template) -> Template {
         let mut template = Template {

@@ -257,6 +257,8 @@ pub fn policy_violations(prefix: &str, policy: &MigrationPolicy) -> Vec<Violatio
 }
 
 fn check_migration_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
+    // Without a timeout, the downtime budget is compared with the time for which a migration may
+    // make no progress.
     let time_limit = policy.timeout.unwrap_or(MigrationPolicy::STALL_TIMEOUT);
     found.check_duration("timeout", time_limit, SECOND..=DAY);
     found.check_duration("downtimeBudget", policy.downtime_budget, Duration::from_millis(1)..=HOUR);

@@ -181,7 +181,12 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> 
     actions
 }
 
-/// Returns a node's directory of a volume, and what the node must do with it.
+/// Returns the directory of `node`'s copy of a volume, and what the node must do with that copy.
+/// Returns `None` if the node has nothing to do for the volume.
+///
+/// Besides the volume itself, a copy can be its replica, a *retired* replica, which is kept until
+/// its successor is complete, or a *base*: an incomplete or outdated copy that saves a later
+/// transfer some blocks.
 fn volume_action<'v>(
     state: &State,
     node: &NodeName,
@@ -212,16 +217,19 @@ fn volume_action<'v>(
 fn send_action(state: &State, volume: &Volume, replica: &VolumeReplica) -> Option<VolumeAction> {
     let to = state.node(&replica.node)?.info.peer_address;
 
-    // A volume group is only sent as a whole, and an in-sync replica needs no update.
+    // A task's volumes form a group that is only sent as a whole, so nothing is sent until the
+    // whole group has a replica node. Replicas that are in sync need no update.
     let group = VolumeGroup::of(state, volume);
     if group.replica_node().is_none() || group.is_in_sync() {
         return None;
     }
 
     let interval = group.policy().unwrap_or_default().interval;
+    // No task can write to an idle group, so one more snapshot brings its replicas up to date.
     let idle = group.is_idle();
-    // A volume with which no task has started may have no disk image yet, and is then sent as an
-    // empty one. That must never overwrite a replica that has data.
+    // A volume with which no task has started may have no disk image yet. Given its size, the node
+    // sends an empty image instead. That must never overwrite a replica that has data, so the size
+    // is given only if no replica has received a snapshot.
     let is_unused = !volume.used && volume.replicas().all(|replica| replica.at_ms.is_none());
 
     Some(VolumeAction::Send {
@@ -229,6 +237,7 @@ fn send_action(state: &State, volume: &Volume, replica: &VolumeReplica) -> Optio
         to,
         replica_dir: replica.dir.clone(),
         interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX),
+        // The directory of the first volume identifies the group.
         group: group.first().dir.clone(),
         generation: volume.generation,
         idle,
@@ -308,6 +317,7 @@ fn migration_assignment(
         migration: migration.id,
         side,
         phase: migration.phase,
+        // `incoming` has the source's lease, but the commit grants the one in the current spec.
         task: TaskAssignment { volumes, lease_ms: spec.lease_ms(), ..incoming },
         peer: peer.name.clone(),
         peer_address: peer.info.peer_address,

@@ -1,4 +1,7 @@
 //! Decides which backups are due, and how a backup schedule is doing. The leader runs the backups.
+//!
+//! A schedule's status has the last result of each task's backup, under the task's name. Under
+//! `RUN_KEY` it has the last *run*: a user's request to back up all selected tasks now.
 
 use std::collections::BTreeMap;
 
@@ -100,8 +103,8 @@ impl Backup {
     }
 }
 
-/// Returns a backup for each task whose volumes an object selects. Empty unless it is a backup
-/// schedule.
+/// Returns a [`Backup`] for each task whose volumes the backup schedule `object` selects. Returns
+/// none if `object` is of another kind.
 pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
     let definition = &object.definition;
     let (Some(spec), Some(secret)) = (definition.spec.as_backup_schedule(), definition.secret())
@@ -109,9 +112,11 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
         return Vec::new();
     };
 
-    // A backup's `inputs` change with the schedule, its secret or the task's volumes.
+    // A backup's `inputs` are a digest that reveals a change of the schedule, its secret or the
+    // task's volumes. This is the part that all tasks share.
     let secret_values = state.secret(&secret).map(|secret| &secret.values);
     let schedule_digest = digest_of(&(&definition.name, object.created_ms, spec, secret_values));
+    // A repository that has been used before is never created again, so that its loss is noticed.
     let repository_has_existed = object
         .status
         .values()
@@ -219,8 +224,8 @@ pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -
     busy.split_off(running.len())
 }
 
-/// Returns the operation that records an attempt, and forgets the tasks that are no longer
-/// selected. Only the first of several failures is an event.
+/// Returns the operation that records the result of one attempt at `backup` in its schedule's
+/// status. The operation also removes the status of tasks that the schedule no longer selects.
 ///
 /// Returns `None` if the schedule, its secret or the volumes have changed since the backup began.
 pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op> {
@@ -238,6 +243,8 @@ pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op
         entries.remove(&current.task.to_string());
     }
 
+    // Emit an event for a first failure and for a recovery. A repeated failure with unchanged
+    // inputs gets none.
     let event = match (&backup.last.error, &result.error) {
         (Some(_), Some(_)) if backup.last.inputs == backup.inputs => None,
         (_, Some(error)) => {

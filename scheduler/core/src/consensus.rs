@@ -290,6 +290,8 @@ impl RaftReplica {
         }
 
         let stepped = self.raw.step(message);
+        // raft-rs may have drawn a random election timeout, even if the step has failed. Replace it
+        // with a seeded one, so that simulations are reproducible.
         pin_election_timeout(&mut self.raw, self.config.seed);
         Ok(stepped?)
     }
@@ -469,20 +471,26 @@ impl RaftReplica {
         }
 
         self.raw.advance_apply();
+
+        // If a snapshot has finished, the leader has all schedulers compare their state hashes.
         self.propose_comparison();
+        // Replace any random election timeout with a seeded one, for reproducible simulations.
         pin_election_timeout(&mut self.raw, self.config.seed);
 
         Ok(())
     }
 
     /// Applies a committed log entry, and starts a Raft snapshot if one is due.
+    ///
+    /// To detect divergence, the schedulers compare hashes of their state some time after it has
+    /// changed. Each entry therefore also drives that comparison, which fails if the hashes differ.
     fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), FatalError> {
         let index = entry.index;
         let mut is_snapshot_due = index.is_multiple_of(self.snapshot_every());
 
         if entry.data.is_empty() {
             // An entry without a command, such as a new leader's first, only advances the applied
-            // index.
+            // index. That still counts as a change of the state.
             self.start_comparison_timer();
             apply_noop(&mut self.state, index);
             effects.applied.push(AppliedEntry { index, ..AppliedEntry::default() });
@@ -511,6 +519,8 @@ impl RaftReplica {
         command: &Command,
         effects: &mut Effects,
     ) -> Result<(), FatalError> {
+        // Record which leadership wrote this entry, so that a log position that a node or a peer
+        // reports can later be checked against this log's history.
         self.state.identity_mut().record(leadership_of(entry), entry.index);
         // A scheduler must stop rather than go on under rules that it doesn't know.
         if let Op::RaiseClusterVersion { to } = command.op {
@@ -518,7 +528,9 @@ impl RaftReplica {
         }
 
         let outcome = apply(&mut self.state, entry.index, command);
-        // Raft's configuration follows the state, whether that has accepted the change or not.
+        // Queue the change for raft-rs, which must be told of every configuration entry. It is
+        // derived from the resulting members, so a change that the state has refused alters
+        // nothing.
         if let Op::ChangeMembership(change) = &command.op {
             self.conf_changes.push(membership::conf_change(self.state.members(), change.id()));
         }

@@ -154,7 +154,7 @@ pub(crate) fn candidates(
     }
 }
 
-/// Returns the pools that match a request, of which there must be one.
+/// Returns the pools that match a request, or an error for the user if there are none.
 fn requested_pools<'a>(
     state: &'a State,
     request: &FloatingIpRequest,

@@ -177,8 +177,9 @@ impl LivenessTracker {
             return HeartbeatAction::Close;
         }
 
-        // `since_ms` is the start of continuous contact. That counts from the first heartbeat, and
-        // again from the end of each gap.
+        // `since_ms` is the start of continuous contact, which the leader needs before it counts on
+        // this node to tell others that there is a leader. Contact counts from the first heartbeat,
+        // not from the registration, and starts over after each gap.
         let gap_min_ms = self.timing.lease_ms / 2;
         let follows_gap = now_ms.saturating_sub(tracked.last_heartbeat_ms) >= gap_min_ms;
         if follows_gap || !tracked.has_beaten || tracked.since_ms.is_none() {
@@ -186,8 +187,8 @@ impl LivenessTracker {
         }
         tracked.has_beaten = true;
 
-        // The node has received the acknowledgment of its previous heartbeat, so it has heard from
-        // this leader since that one arrived.
+        // If the node has received the acknowledgment of its previous heartbeat, that proves that
+        // it has heard from this leader since the previous heartbeat arrived.
         if !heartbeat.is_unanswered {
             tracked.answered_ms = tracked.last_heartbeat_ms;
         }
@@ -267,13 +268,15 @@ impl LivenessTracker {
         }
 
         let has_timed_out = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.loss_ms;
-        // Silence isn't enough while the node could renew its own leases with the help of
-        // witnesses. A node that a user has deleted or declared off is taken not to run.
+        // A timeout isn't enough: a node renews its own leases if most *witnesses* (the nodes that
+        // it queries) report that they hear no leader. So this leader must be in contact with
+        // enough witnesses to rule that out, unless a user has declared that the node is off.
         let is_declared_off = node.deleting || node.off;
         let is_lost = session.lost
             || (has_timed_out
                 && (is_declared_off || self.reaches_enough_witnesses(state, node, witness_counts)));
 
+        // `session` is a copy. Record the decision, so that later heartbeats are rejected.
         if is_lost && let Some(tracked) = self.sessions.get_mut(&node.name) {
             tracked.lost = true;
         }

@@ -3,6 +3,10 @@
 //!
 //! The emptiest machine goes first, and drains prefer machines that are done, so only the first
 //! machine's tasks migrate twice.
+//!
+//! In its *turn*, a node goes through the steps of [`MaintenanceStep`]. The leader puts a
+//! [`question`] to the node's agent for the steps that the agent performs, and [`decide`] then
+//! proposes the next change. A node is *cordoned* while `draining` is set.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -207,7 +211,9 @@ fn reason_not_to_go_down(
     left.or_else(|| quorum_blocker(state, spec, node, observed))
 }
 
-/// Returns what to ask the current node's agent.
+/// Returns what to ask the agent of the node whose turn it is. Asking to `Run` a command also
+/// starts it. Returns `None` if the step needs nothing from the agent, or if a user has uncordoned
+/// the node.
 pub fn question(
     state: &State,
     running: &Maintenance,
@@ -215,6 +221,8 @@ pub fn question(
 ) -> Option<AgentQuestion> {
     let node = state.node(running.current()?).filter(|node| node.draining)?;
     match running.step {
+        // Don't start a command or a reboot if a task is back on the node, or the quorum is at
+        // risk.
         MaintenanceStep::Command | MaintenanceStep::Rebooting
             if reason_not_to_go_down(state, &running.spec, node, observed).is_some() =>
         {
@@ -343,6 +351,7 @@ fn step_status(
             if let Some(AgentAnswer::Failed(why)) = &observed.answer {
                 return StepStatus::Failed(format!("on {name}: {why}"));
             }
+            // The reboot isn't requested while it is unsafe to go down. If so, report that reason.
             let hazard = reason_not_to_go_down(state, spec, node, observed);
             StepStatus::Waiting(hazard.unwrap_or_else(|| format!("waiting for {name} to boot")))
         }
@@ -370,11 +379,13 @@ fn status_from_answer(
 
     let Some(answer) = &observed.answer else {
         let message = format!("{name} doesn't respond");
-        // Silence blocks the wait for connections. A command may well interrupt the agent, so that
-        // step waits until its timeout.
+        // While waiting for connections, a silent agent blocks the step, which then soon fails. But
+        // a command may well interrupt the agent, so that step waits until its timeout.
         if awaits_connections {
             return StepStatus::Blocked(message);
         }
+
+        // The agent isn't even asked while it is unsafe to go down. If so, report that reason.
         let hazard = reason_not_to_go_down(state, spec, node, observed);
         return StepStatus::Waiting(hazard.unwrap_or(message));
     };
@@ -392,6 +403,7 @@ fn status_from_answer(
         AgentAnswer::Busy(activity) if !connections_timed_out => {
             StepStatus::Waiting(activity.clone())
         }
+        // Connections are still open after their timeout, and the user hasn't allowed cutting them.
         AgentAnswer::Busy(remaining) if !spec.cut_connections => StepStatus::Failed(format!(
             "{remaining}; resume to wait longer, or cancel and start again with --cut-connections \
              (docs/maintenance.md)"
@@ -496,7 +508,8 @@ fn degraded(state: &State, running: &Maintenance, now_ms: u64) -> Option<String>
     first_unsteady_task(state, running.drained.iter().filter_map(|id| state.task(id)), now_ms)
 }
 
-/// Names a task that should be serving, and hasn't been for its workload's `minReady`.
+/// Returns a waiting message for the first of `tasks` that should be serving, but isn't ready, or
+/// has been ready for less than its workload's `minReady`.
 fn first_unsteady_task<'a>(
     state: &State,
     tasks: impl Iterator<Item = &'a Task>,

@@ -128,6 +128,8 @@ impl Members {
         let unknown = MembershipError::Unknown { id };
         match change {
             MembershipChange::Add { address, nonce, .. } => {
+                // The nonce identifies the scheduler's process. With the same nonce, this is a
+                // retry. With another, the member has lost its data, and may not reuse its ID.
                 self.check_unused(id, *nonce)?;
                 next.current.entry(id).or_insert(Member {
                     address: *address,

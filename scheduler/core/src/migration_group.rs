@@ -112,9 +112,12 @@ pub(crate) fn limit_scopes<'a>(
     members.into_iter().flat_map(scopes_of).collect()
 }
 
-/// The number of migration groups in progress that a lane waits for, by node and pair of nodes. A
-/// committed migration with a lost target node doesn't count, because the target may never come
-/// back to finish it.
+/// Counts the migration groups in progress on each node and pair of nodes, as they count against
+/// the limits for a new migration in `lane`. A migration's lane is its namespace, and whether it is
+/// part of a drain.
+///
+/// Migrations that the lane overtakes don't count. Neither does a committed migration with a lost
+/// target node, because the target may never come back to finish it.
 pub(crate) fn in_progress<'a>(
     state: &'a State,
     lane: Lane<'_>,

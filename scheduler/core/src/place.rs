@@ -151,7 +151,8 @@ impl TaskRequirements {
             precopy: false,
         });
 
-        // A checkpoint brings its own volumes, so existing ones don't count.
+        // A daemon's task is pinned to its node, and any other task to the node of its volumes. A
+        // checkpoint brings its own volumes, so the existing ones don't pin a restored task.
         let keeps_volumes = restore.is_none();
         let mut pinned = daemon_node(state, task);
         if pinned.is_none() && keeps_volumes {
@@ -289,8 +290,9 @@ fn check_feasible_with(
     free: ResourceAmounts,
 ) -> Result<(), PlacementBlocker> {
     match &needs.pinned {
-        // Taints and affinity don't keep a task from its volumes: it starts on their node and then
-        // migrates.
+        // A pinned task can run only on one node: that of its volumes, or a daemon task's own.
+        // Cordons, taints and affinity are therefore not checked. A task with volumes starts there,
+        // and can then migrate.
         Some(pinned) => {
             check_pinned_node(pinned, node)?;
             check_node_features(needs, node)?;

@@ -149,9 +149,12 @@ impl Sum<'_> {
             ));
         }
 
-        let total = self.with_stopping(after, namespace);
-        if total > limit.saturating_mul(WITH_STOPPING_FACTOR)
-            && let Some(rise) = self.rise(self.with_stopping(before, namespace), total)
+        // Tasks that are still stopping aren't in `total`, but they hold resources. A second,
+        // looser limit includes them, so that a namespace can't pile up tasks that don't stop.
+        let total_with_stopping = self.with_stopping(after, namespace);
+        if total_with_stopping > limit.saturating_mul(WITH_STOPPING_FACTOR)
+            && let Some(rise) =
+                self.rise(self.with_stopping(before, namespace), total_with_stopping)
         {
             return Some(format!(
                 "with the tasks that are stopping, {rise}, which is more than twice the quota; \

@@ -267,8 +267,9 @@ impl<'a> VolumeGroup<'a> {
     /// Returns the first blocker: the primary's node isn't lost, no complete volume replica is on a
     /// ready node, its lag exceeds `maxLag`, or losing writes needs a user's consent.
     pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
-        // The time of the last possible write is known only once the primary's node is lost. That
-        // time is in the future while the task's lease lasts.
+        // `last_write_ms` is when the task's lease on the lost primary ends, and `None` unless that
+        // node is lost. The time may still be in the future, so the lag below counts only until
+        // now.
         let last_write_ms = self
             .last_write_ms()
             .ok_or_else(|| FailoverBlocker::PrimaryReady(self.first().node.clone()))?;
@@ -279,8 +280,8 @@ impl<'a> VolumeGroup<'a> {
         }
 
         let lag = Self::lag(replica, last_write_ms.min(self.state.clock_ms()));
-        // The lag includes the task's lease. A user's `maxLag` must allow for that, and the default
-        // is extended by it.
+        // The task may write until its lease ends, so the lease's length is part of the lag. A user
+        // who sets `maxLag` must allow for that. The default limit is extended by the lease here.
         let mut max_lag = self.policy().unwrap_or_default().max_lag;
         if !self.spec().is_some_and(WorkloadSpec::has_max_lag) {
             max_lag = max_lag.saturating_add(Duration::from_millis(self.lease_ms()));

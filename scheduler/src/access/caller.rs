@@ -138,6 +138,8 @@ impl Caller {
         };
         let name = &self.identity.name;
 
+        // A request through `clusterctl ui` has an operator's rights at most, even if its user is
+        // an admin. Say so, because the user may well have the missing role.
         if self.claim.is_without_admin && right.role() == Some(Role::Admin) {
             return Err(denied(format!(
                 "a link of `clusterctl ui` may not {action}, which requires {needed}; use the \

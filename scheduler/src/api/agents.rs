@@ -89,8 +89,11 @@ impl AgentConnection {
         response.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
     }
 
-    /// Forwards a node agent's gRPC response stream to the API client. A revocation cancels the
-    /// agent's call, and so kills a command, even while the client doesn't read.
+    /// Forwards a node agent's gRPC response stream to the API client.
+    ///
+    /// If the caller's access is revoked, the call to the agent is canceled, which kills a command
+    /// that it runs. `produce` forwards in a task of its own, so this happens even while the client
+    /// doesn't read.
     pub(super) fn relay<T: Payload>(
         &self,
         response: RpcResult<Streaming<T>>,

@@ -139,9 +139,10 @@ impl Api {
         Ok((state, results.pop().ok_or_else(|| Status::internal("the document has no result"))?))
     }
 
-    /// Updates a workload without a read barrier, which saves one of two rounds of Raft. That is
-    /// possible only if no node has to be asked about its containers. A precondition in the log
-    /// entry detects an outdated state instead.
+    /// Updates a workload without first catching up with the leader (a read barrier), which saves
+    /// one of two rounds of Raft. That is possible only if no node has to be asked about the
+    /// workload's containers. This scheduler's state may be outdated, so the log entry carries a
+    /// precondition: the workload and the calling user must still be as this scheduler saw them.
     ///
     /// Returns `None`, and changes nothing, if the caller must take the ordinary path: for other
     /// documents, for dry runs, and for refusals, which may be due to an outdated state.
@@ -156,14 +157,15 @@ impl Api {
             return Ok(None);
         }
 
-        // The snapshot is older than this check, so any revocation that the check misses breaks the
-        // precondition.
+        // This check uses the local state, so it may miss that the user's access was revoked. That
+        // is safe because `before` was taken earlier and lacks the revocation too: the precondition
+        // then fails when the entry is applied.
         self.authorize_locally(&[item.change().to_string()], "").await?;
         let precondition = Precondition::of(&before, self.user().as_deref(), &workload.name);
         options.write.check()?;
 
-        // Even one step is a transaction, as on the ordinary path. A retry may take that path, and
-        // its request ID must stand for the same operation.
+        // Wrap the single step in a transaction, as the ordinary path does. A retry of this request
+        // may take the ordinary path, and its request ID must stand for the same operation there.
         let op = Op::Transaction { steps: vec![self.write_op(item, options)?] };
         let written =
             self.write_authorized(&before, op, options.write.clone(), Some(precondition)).await?;
@@ -216,8 +218,9 @@ impl Api {
         self.reauthorize().await?;
 
         let mut before = self.stale_snapshot();
-        // A dry run reassigns no volumes and may have pulled no images, so its copy of the state
-        // pretends that it has.
+        // A real run would by now have pulled the images, and attached the volumes in
+        // `options.reassigned` under their new names. A dry run must predict the same result, so
+        // edit its private snapshot as if those steps had happened.
         if is_dry_run {
             assume_reassigned(&mut before, &options.reassigned);
             for (i, workload) in workloads(items) {
@@ -230,6 +233,7 @@ impl Api {
             self.write_authorized(&before, transaction, options.write, precondition).await?;
         let (after, reply) = written.map_err(|refusal| origin.write_error(refusal, &order))?;
         let replies = replies_by_item(reply, order)?;
+        // A dry run that leaves a secret unchanged confirms the secret's value to the caller.
         if is_dry_run {
             self.audit_revealed_secrets(items, &replies).await?;
         }

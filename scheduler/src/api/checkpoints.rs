@@ -22,7 +22,7 @@ use wire::import_checkpoint_request::Message;
 use super::error::{
     invalid, missing, no_node, parse_field, parse_optional, refusal_status, relayed,
 };
-use super::images::receiver;
+use super::images::best_receiver;
 use super::kind::{
     Field, Kind, View, created, if_match, own_changes, reads, render_conditions, spelled, text,
 };
@@ -253,7 +253,7 @@ fn import_target(state: &State, name: &CheckpointName) -> Result<(NodeName, Sock
     if state.checkpoint(name).is_some() {
         return Err(refusal_status(Refusal::CheckpointExists { name: name.clone() }));
     }
-    receiver(state)
+    best_receiver(state)
         .ok_or_else(|| no_node("no node is ready to import the checkpoint; start a node agent"))
 }
 

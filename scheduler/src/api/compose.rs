@@ -76,8 +76,9 @@ impl ComposeService for Api {
         });
         let (project, volumes) = planning.await??;
 
-        // Only a call's first authorization writes an audit entry, so that one must also name what
-        // the volumes' reassignments touch. The second checks the rights that the items need.
+        // Authorization takes two steps. Only the first one of an API call writes an audit entry,
+        // so it names every object: those that reassigning the volumes touches, and the project's
+        // own. The second step checks the specific rights that each of the project's items needs.
         let write = WriteOptions::idempotent(is_dry_run);
         let mut objects = volumes.objects();
         objects.extend(project.items.iter().map(|item| item.change().to_string()));

@@ -140,6 +140,9 @@ impl ContainerService for Api {
 
         self.read(|state| check_signal(state, &task)).await?.map_err(refusal_status)?;
         let agent = self.share_connection_to_task(&request.task).await?;
+
+        // Both branches authorize the caller, but only a real signal is recorded as an event. A dry
+        // run is forwarded too, with `validate_only` set.
         if options.validate_only {
             self.authorize(&[object], options.detail()).await?;
         } else {

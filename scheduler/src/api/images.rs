@@ -81,9 +81,10 @@ impl ImageService for Api {
         let first = archive.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
 
-        self.authorize_images(start.names.iter().chain([&start.name]), "").await?;
+        let audit_detail = "";
+        self.authorize_images(start.names.iter().chain([&start.name]), audit_detail).await?;
         let (node, address) = self
-            .read(receiver)
+            .read(best_receiver)
             .await?
             .ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
 
@@ -93,6 +94,7 @@ impl ImageService for Api {
         let response = self.agents.stream_client(&node, address)?.import_image(messages).await;
         let response = upload_error.finish(response, &node)?;
 
+        // Don't trust the names that the node returns: they could overwrite other images.
         let checked = self.read(|state| check_names(state, &start, &response.images)).await?;
         if let Err(problem) = checked {
             return Err(Status::failed_precondition(format!(
@@ -390,7 +392,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
 }
 
 /// Returns the best node to receive a new container image or an imported checkpoint.
-pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
+pub(super) fn best_receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
     receivers(state).first().map(|node| (node.name.clone(), node.info.peer_address))
 }
 

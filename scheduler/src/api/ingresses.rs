@@ -44,8 +44,9 @@ impl IngressService for Api {
             self.compute_on_thread(move || objects::definitions(&state, &request)).await??;
 
         let mut items = validate_documents(definitions.clone(), &Origin::Single)?;
-        // The namespace and the routes secret are included only if they were missing. They must not
-        // replace ones that have been created since.
+        // The definitions include the ingress's namespace and its routes secret only if `state`
+        // lacked them. Another call may have created them since, so require that they are still
+        // absent, instead of overwriting them.
         for (item, definition) in items.iter_mut().zip(&definitions) {
             let (_, metadata) = identify(definition);
             if [NAMESPACE, ROUTES_SECRET].contains(&metadata.name.as_str()) {
@@ -108,6 +109,7 @@ impl Kind for wire::Ingress {
 
     fn render(view: &mut View<'_>, host: &IngressHost) -> wire::Ingress {
         let site = Site::of(view.state, host);
+        // `Site` has the longest path first, for matching. Users see the shortest first.
         let routes = site.routes.iter().rev().map(|(workload, route)| wire::IngressPath {
             path: route.path.clone(),
             workload: workload.name.to_string(),

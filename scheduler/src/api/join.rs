@@ -36,7 +36,8 @@ pub(super) fn server(api: Api) -> JoinServiceServer<Joins> {
 
 impl JoinService for Joins {
     /// Enrolls a new machine's key with a join token, and returns its certificate and settings. If
-    /// the token is for a scheduler, this also adds the machine's scheduler to the cluster.
+    /// the token is for a scheduler, the machine calls twice: first to get the scheduler's setup,
+    /// and again with `scheduler_address` once that scheduler runs, to add it to the cluster.
     async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
         let cluster = &self.api.cluster;
         let JoinRequest { secret, name, request: signing_request, scheduler_address } =
@@ -65,12 +66,14 @@ impl JoinService for Joins {
         // The new node inherits the settings that nodes have in common from the oldest one.
         let oldest_node = state.nodes().values().min_by_key(|other| other.registered_ms);
         Ok(Response::new(JoinResponse {
+            // A node has a WireGuard public key only if its overlay network is encrypted.
             encrypted: oldest_node
                 .is_some_and(|oldest| !oldest.info.capabilities.public_key.is_empty()),
             common_settings: oldest_node
                 .map(|oldest| oldest.info.capabilities.common_settings.clone())
                 .unwrap_or_default(),
             schedulers: addresses(&state),
+            // The machine has no certificate yet, so the first renewal issues one.
             credentials: Renewer::without_certificate(Peer::Node(node), key).next(cluster)?,
             labels,
             scheduler,

@@ -338,6 +338,7 @@ impl Api {
         let turn = self.turn().await;
         let (mut items, next_token) = self.render_page(&selection, &state, after_id, size as usize);
         drop(turn);
+        // `enrich` adds what only the nodes or the leader know. A stale read doesn't ask them.
         if !allow_stale {
             K::enrich(self, &mut items).await;
         }
@@ -401,6 +402,8 @@ impl Api {
         self.check_visible::<K>(&self.snapshot().await?, &id)?;
 
         loop {
+            // Each check counts against the caller's share of this scheduler's time. `turn` is
+            // dropped before the pause, so that waiting doesn't count.
             let turn = self.turn().await;
             let check_started = Instant::now();
             let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
@@ -432,7 +435,8 @@ impl Api {
             drop(turn);
 
             let time_left = || timeout.saturating_sub(started.elapsed());
-            // However busy the cluster is, a waiter takes at most a tenth of a CPU.
+            // Pause for ten times as long as the check took, so that a waiter takes at most a tenth
+            // of a CPU, however often the state changes.
             let pause = WAIT_PAUSE_MIN.max(10 * check_started.elapsed());
             sleep(pause.min(time_left())).await;
 

@@ -49,14 +49,16 @@ impl Api {
     ) -> Result<(), Status> {
         forward_lines(first, &mut request, &out).await?;
         while request.follow {
-            // Decided before the last read, so that it gets everything that the task wrote.
+            // Check whether the task has ended before reopening the log. If it has, one last read
+            // below gets every line that the task wrote.
             let phase = self.snapshot().await?.task(task).map(|task| task.observed.phase);
             request.follow = !matches!(phase, None | Some(TaskPhase::Exited | TaskPhase::Stopped));
             if request.follow {
                 tokio::time::sleep(REOPEN_DELAY).await;
             }
 
-            // The log is unavailable while the task is between nodes.
+            // Opening the log fails while the task is between nodes. Ignore that: the next
+            // iteration tries again, unless the task has ended.
             if let Ok(log) = self.open_log(&request).await {
                 forward_lines(log, &mut request, &out).await?;
             }

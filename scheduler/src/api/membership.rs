@@ -38,6 +38,7 @@ impl Api {
             )));
         }
 
+        // Authorize and audit the call by the local state, because there may be no leader yet.
         self.audit_without_leader(request.validate_only).await?;
         if is_new && !request.validate_only {
             self.cluster.handle().bootstrap(self.cluster.address()).await?;

@@ -61,10 +61,12 @@ impl Kind for wire::Namespace {
         if changes.iter().any(|change| is_image_removal(state, change)) {
             let namespaces = state.objects().iter().filter(|(_, object)| Self::is_shown(object));
             let mut keys: BTreeSet<String> = namespaces.map(|(key, _)| key.clone()).collect();
+            // A namespace that was deleted is no longer in the state, but is affected too.
             keys.extend(super::objects::changed(ObjectSpec::NAMESPACE, changes));
             return keys;
         }
 
+        // A namespace's status counts what it contains, so a change to any of that affects it.
         let touched = changes.iter().filter_map(|change| match change {
             Change::Object(key) => key.strip_prefix("namespace/"),
             Change::Workload(name) => Some(name.namespace()),

@@ -72,7 +72,8 @@ impl Api {
         let mut turn = None;
         if let Some(namespace) = &pulled_for {
             turn = Some(self.pull_turns.take(namespace).await);
-            // An earlier turn may have pulled the same image, and used up the namespace's room.
+            // The pull that this one waited for may have fetched the same image. Check that first,
+            // because the namespace may have no room left for another pull.
             if only_if_missing && let Some(response) = self.already_pulled(&reference).await? {
                 return Ok(response);
             }
@@ -90,7 +91,8 @@ impl Api {
             reference: reference.clone(),
             platform: request.platform,
             repositories,
-            // These depend on the node that pulls, and are set below.
+            // The peers, other nodes that may have some of the layers, depend on the node that
+            // pulls. They are set below.
             peers: Vec::new(),
             suggest_tags: !is_tenant,
         };

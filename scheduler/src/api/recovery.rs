@@ -72,6 +72,8 @@ impl Api {
             )));
         }
 
+        // A scheduler without data doesn't know which users were revoked, so it accepts a backup
+        // only from its own machine.
         self.check_is_local()?;
 
         let cluster = self.cluster.clone();

@@ -49,8 +49,8 @@ impl RegistryService for Api {
             settings::with_fallback(&given, &stored)
         };
 
-        // Only a newly given password is verified, so a mirror can be configured while the registry
-        // is down.
+        // `check_registry` logs in only if the settings have a password. Pass it only a newly given
+        // one, not the stored one, so that a mirror can be configured while the registry is down.
         let to_verify =
             RegistrySettings { password: given.password, ..self.with_defaults(&to_store).await? };
         let response = self.check_registry(to_verify).await?;

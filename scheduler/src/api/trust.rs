@@ -122,6 +122,8 @@ impl TrustService for Api {
             return Err(refusal_status(TrustError::ClaimsChanged { node }.into()));
         }
 
+        // The write repeats the claims that were read above, so that it is refused if the node
+        // changes them in the meantime.
         let claims = enrollment.and_then(|enrollment| enrollment.claims).map(Box::new);
         self.change_trust(
             TrustChange::Approve { node, claims },
@@ -151,6 +153,8 @@ impl TrustService for Api {
         Ok(Response::new(wire::ClusterKeyFile { text: key.text(), number: key.number() }))
     }
 
+    /// Starts replacing the cluster key, unless a rotation is in progress already. Returns the new
+    /// key's number and CA certificate.
     async fn rotate_cluster_key(
         &self,
         request: Request<wire::RotateClusterKeyRequest>,
@@ -165,21 +169,25 @@ impl TrustService for Api {
 
         let validate_only = request.get_ref().validate_only;
         let vault = self.cluster.vault();
-        let key = vault.seal_next_key().map_err(|error| Status::internal(format!("{error:#}")))?;
+        // The new key travels in the Raft log, so it is sealed (encrypted) with this scheduler's
+        // newest key.
+        let sealed_key =
+            vault.seal_next_key().map_err(|error| Status::internal(format!("{error:#}")))?;
         let state = self
             .change_trust(
-                TrustChange::StartRotation { key },
+                TrustChange::StartRotation { key: sealed_key },
                 WriteOptions::idempotent(validate_only),
             )
             .await?;
-        // The state machine starts no rotation if the new key was sealed with another key than the
-        // one in use.
+        // The write succeeds without starting a rotation if the key that did the sealing isn't the
+        // one that the cluster uses.
         if state.trust().rotation.is_none() {
             return Err(Reason::ClusterKey
                 .status("the schedulers don't all use the newest key yet; try again"));
         }
 
-        // The response has the new key's CA certificate, which the vault must have first.
+        // The response needs the new key's CA certificate, so wait until this scheduler has saved
+        // the key from the log in its vault. A dry run logs no key.
         let number = state.trust().key_number() + 1;
         if !validate_only {
             self.wait_for_key(number).await?;

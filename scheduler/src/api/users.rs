@@ -178,6 +178,7 @@ impl AccessService for Api {
         let credential =
             credential.map_err(|error| Reason::Unauthenticated.status(error.to_string()))?;
 
+        // Check the credential as if its owner had called this scheduler for metrics.
         let claim = Claim {
             credential,
             address: None,

@@ -129,8 +129,9 @@ impl Api {
             [format!("volume/{source_name}"), schedule_key.clone(), format!("task/{target_task}")];
         self.authorize(&objects, options.detail()).await?;
 
-        // All attempts of one request have the same import number, so a retry finds the volumes
-        // that an earlier attempt has created.
+        // The import number becomes part of each restored volume's directory name. All attempts of
+        // one request compute the same number, so a retry finds the volumes that an earlier attempt
+        // has created, and returns them instead of restoring again.
         let request_id = self.scoped_request_id(&options);
         let import_number = digest_of(&(&request_id, &source_name, &schedule_key, &backup, &to));
         if let Some(items) = self.already_restored(&target_task, &request_id, import_number).await?
@@ -198,14 +199,15 @@ impl Api {
         let all_snapshots =
             listed.map_err(|_| unreadable("it doesn't respond"))?.map_err(unreadable)?;
 
-        // A schedule's secret is in the schedule's own namespace.
+        // Keep the backups of the schedule's namespace, which is also that of its secret.
         let (snapshots, other_namespaces) =
             split_by_namespace(all_snapshots, namespace::of(&secret.name));
         Ok(Reader { repository, snapshots, other_namespaces, permit })
     }
 
-    /// Streams the backup from restic to the node. Dropping this future kills restic and truncates
-    /// the archive.
+    /// Tells the client which backup was selected, streams that backup from restic to the node that
+    /// stores the volumes, and returns the new volumes to the client. Dropping this future kills
+    /// restic and truncates the archive.
     async fn run_restore(
         &self,
         restore: Restore,
@@ -225,7 +227,8 @@ impl Api {
         let imported = tokio::select! {
             // Cancel safe: an import that has ended needs no more chunks.
             imported = &mut importing => imported,
-            // The end of the chunks lets the import finish.
+            // `send_chunks` drops `chunk_tx` when it returns, which ends the archive. The import
+            // then still has to finish.
             () = send_chunks(&mut archive, chunk_tx, &mut read_bytes, &out) => importing.await,
         };
 
@@ -233,7 +236,8 @@ impl Api {
             Ok(items) => {
                 out.send(wire::RestoreVolumeResponse { backup: None, read_bytes, items }).await
             }
-            // If restic has failed, the node only knows that the archive was truncated.
+            // If restic has failed, the node only knows that the archive was truncated, so report
+            // restic's error instead.
             Err(import_error) => match restic.stop().await {
                 Some(restic_error) => Err(unreadable(restic_error)),
                 None => Err(import_error),
@@ -242,8 +246,9 @@ impl Api {
     }
 }
 
-/// Sends an archive in chunks, and reports the progress. A read error truncates the archive, which
-/// the node detects.
+/// Sends an archive to the node through `chunks`, adds its size to `read_bytes`, and reports the
+/// progress to the client through `out`. A read error only ends the chunks early: the node then
+/// rejects the truncated archive.
 async fn send_chunks(
     archive: &mut (impl AsyncRead + Unpin),
     chunks: mpsc::Sender<Result<Bytes, Status>>,

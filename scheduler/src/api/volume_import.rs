@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The node removes what it has of a truncated archive, so an import that fails or is canceled
-//! leaves nothing. All attempts of one request have the same number, of which a node keeps one.
+//! leaves nothing. A `number` identifies each request across its retries. A node that has the
+//! volumes of an earlier attempt with that number returns those, instead of storing them again.
 
 use std::net::SocketAddr;
 
@@ -62,7 +63,8 @@ impl Import {
             task: task.to_string(),
             name: rename_to.map(|id| id.name).unwrap_or_default(),
             max_bytes,
-            // The wall clock, because the state's clock doesn't advance between log entries.
+            // This time makes the volumes' directory names unique. It comes from the wall clock,
+            // because the state's clock doesn't advance between log entries.
             created_ms: dray_host::clock::unix_ms(),
             number,
         };

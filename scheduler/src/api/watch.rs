@@ -96,8 +96,8 @@ impl<K: Kind, M> Watch<K, M> {
         let raft = self.api.cluster.handle().clone();
         let mut applied = raft.subscribe_applied();
         let mut status = raft.subscribe_status();
-        // The leader may have been lost before this subscription. So the first wait below must end
-        // at once, and reach `require_leader`.
+        // The loop below checks for a lost leader after each wait. A loss before this subscription
+        // wouldn't end the wait, so mark the status as changed to make the first wait end at once.
         status.mark_changed();
 
         if self.is_catching_up {
@@ -123,8 +123,10 @@ impl<K: Kind, M> Watch<K, M> {
                 recheck_at = Instant::now() + RECHECK_INTERVAL.max(10 * render_time);
             }
 
-            // Leave at least half of a CPU to others.
+            // Rest for as long as rendering took, so that one watch uses at most half of a CPU.
             sleep(render_time).await;
+
+            // Wait for a new log entry, a sign that the leader may be lost, or the next recheck.
             // Cancel safe: all arms only wait. The senders live as long as `raft`.
             tokio::select! {
                 _ = applied.changed() => {}
@@ -133,6 +135,7 @@ impl<K: Kind, M> Watch<K, M> {
                 () = sleep_until(recheck_at), if !self.volatile.is_empty() => {}
             }
 
+            // End the watch if this scheduler is cut off, or the client would miss changes unaware.
             self.api.require_leader().await?;
         }
     }
@@ -239,7 +242,8 @@ impl<K: Kind, M> Watch<K, M> {
             self.volatile.remove(id);
             let Some(record) = record else {
                 let was_sent = self.sent.remove(id).is_some();
-                // The client of a resumed watch may have an object that this watch has never sent.
+                // In the first batch of a resumed watch, the client may have the object from its
+                // earlier watch. So send the deletion if an object of this name could be selected.
                 if was_sent || (self.is_catching_up && self.selection.admits_name(state, id)) {
                     updates.push((WatchEventType::Deleted, K::named(K::name_of(id))));
                 }

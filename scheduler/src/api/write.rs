@@ -36,7 +36,8 @@ impl Api {
     /// a retry of an applied request. The inner result has the state machine's refusal.
     ///
     /// The caller has validated `options` and authorized the write. `before` must be from after a
-    /// read barrier, unless `precondition` makes up for that.
+    /// read barrier, unless there is a `precondition`. With one, the state machine refuses the
+    /// command if the workload or the user's access has changed since `before`.
     pub(super) async fn write_authorized(
         &self,
         before: &State,
@@ -47,8 +48,8 @@ impl Api {
         let request_id = self.scoped_request_id(&options);
         let is_already_applied = before.has_applied(&request_id) && !options.validate_only;
         if is_already_applied {
-            // A retry is not proposed, so the log checks no precondition. The caller's access is
-            // therefore confirmed here.
+            // A retry never reaches the Raft log, so `precondition` can't catch a caller who has
+            // lost access since `before`. Check the caller's access here instead.
             self.confirm_caller().await?;
         }
 
@@ -60,7 +61,8 @@ impl Api {
         let now_ms = self.cluster.handle().now_ms(before);
         let command = Command {
             now_ms,
-            // With a known ID, the state machine answers from its record of the first attempt.
+            // Only a retry is rehearsed with its request ID. The state machine then answers from
+            // its record of the first attempt, instead of applying `op` again.
             request_id: is_already_applied.then(|| request_id.clone()),
             op,
             by: self.user(),
@@ -73,6 +75,7 @@ impl Api {
         // Don't keep the rehearsal's copy of the state while waiting for Raft.
         drop(rehearsed);
 
+        // Charge the write to the caller's share of this scheduler's time, which may make it wait.
         self.charge(WRITE_COST + cost_of_bytes(bytes, MIB_COST)).await;
         let command = Command { request_id: Some(request_id), precondition, ..command };
         match self.cluster.propose_command(command).await {

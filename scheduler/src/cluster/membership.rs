@@ -33,8 +33,9 @@ pub struct Removed;
 /// Checks a starting scheduler against those that run.
 ///
 /// # Errors
-/// Fails if their lease settings differ. A copy of a scheduler that still runs at another address
-/// is quarantined, or it would take the original's place as soon as that restarts.
+/// Fails if a running scheduler has other lease settings. Also fails if this scheduler's data was
+/// copied from one that still runs at another address. The data is then quarantined, because the
+/// copy would otherwise take the original's place as soon as the original restarts.
 pub async fn check_against_running_schedulers(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     let own = cluster.local_status();
     let members = cluster.peers().members();
@@ -120,11 +121,11 @@ fn describe_timing(VoterStatus { id, lease_ms, loss_ms, .. }: &VoterStatus) -> S
     format!("scheduler {id} has lease_ms = {lease_ms} and loss_ms = {loss_ms}")
 }
 
-/// Announces this scheduler's address to the other members and in the log, until one says that it
-/// was removed.
+/// Keeps announcing this scheduler's address to the other members, and records it in the log if it
+/// has changed. Returns once a member answers that this scheduler was removed.
 ///
-/// The scheduler's own log doesn't decide that: until another member has persisted the commit of
-/// the removal, that member may still need this one's vote.
+/// A removal in this scheduler's own log isn't enough to stop: until another member has persisted
+/// the commit of the removal, that member may still need this scheduler's vote.
 pub async fn announce_until_removed(cluster: &Cluster) -> Removed {
     let id = cluster.id();
     let address = cluster.address();

@@ -73,9 +73,10 @@ impl Vault {
         self.keys().cluster.clone()
     }
 
-    /// Encrypts the values of a secret with the key in use. A value that `state` already has keeps
-    /// its fingerprint, which may be from an earlier key, so that applying it again restarts
-    /// nothing.
+    /// Encrypts the values of a secret with the key in use. A value that `state` already has isn't
+    /// encrypted again, even if it is from an earlier key. A new key would give it another
+    /// fingerprint (the keyed hash by which a change is detected), and applying an unchanged secret
+    /// would restart its tasks.
     ///
     /// # Errors
     /// Fails if this scheduler's `cluster.key` lacks the key that `state` says is in use.

@@ -141,6 +141,8 @@ impl Backups {
 
         let snapshots = with_idle_timeout(repository.snapshots()).await??;
         let now_ms = unix_ms();
+        // Look for a backup that makes a new one unnecessary: one within the schedule's interval
+        // or, if a user has requested a run (`run_ms`), the backup of that run.
         let existing_ms = group.existing(&snapshots, spec.interval, now_ms);
         drop(snapshots);
 

@@ -5,8 +5,9 @@
 //!                     each host's status <--what it has loaded and presents, and its log--'
 //! ```
 //!
-//! Caddy validates every changed section, and one that it refuses keeps its last valid version. So
-//! the stored Caddyfile always loads, and no tenant can keep the others' changes from it.
+//! The Caddyfile has one *section* for the global options and one for each host (a *site*). Caddy
+//! validates every changed section, and one that it refuses keeps its last valid version. So the
+//! stored Caddyfile always loads, and no tenant can keep the others' changes from it.
 
 mod caddy;
 mod certificates;
@@ -130,8 +131,10 @@ impl IngressController {
         self.record_status(&last_attempt.errors).await
     }
 
-    /// Renders the Caddyfile's sections, and stores each changed one that Caddy accepts. Replaces
-    /// the findings in `attempt` with its own.
+    /// Renders the Caddyfile's sections, and stores each changed one that Caddy accepts.
+    ///
+    /// `attempt` comes with the previous call's refusals, which spare Caddy from validating the
+    /// same invalid text again. It is updated with this call's refusals and errors.
     async fn configure(&self, state: &State, attempt: &mut Attempt) -> Result<()> {
         let stored = self.stored_routes(state)?;
         let mut validator = Validator {
@@ -163,6 +166,7 @@ impl IngressController {
         }
 
         attempt.errors = errors;
+        // Without a Caddy to validate the changes, the attempt must be repeated later.
         attempt.is_complete = validator.caddy.is_some();
         Ok(())
     }
@@ -201,7 +205,9 @@ impl IngressController {
         );
 
         // A certificate for names outside the namespace's domains would keep other namespaces from
-        // obtaining their own.
+        // obtaining their own, so refuse it. There are two exceptions. A host that is itself
+        // outside the domains, as after a change of the policy, isn't checked. And a name without a
+        // dot, such as a descriptive common name, doesn't count as a domain.
         if let Some(NamespaceSpec { policy, .. }) = state.namespace_spec(site.namespace)
             && policy.allows_host(site.host)
             && let Some(foreign) =
@@ -213,7 +219,9 @@ impl IngressController {
             );
         }
 
-        // The name sorts before the Caddyfile's, so that the agent writes the file first.
+        // `inputs` is a digest that covers the secret, so a new certificate changes the file's name
+        // and with it the section. The `0-` sorts the name before the Caddyfile's, so that the
+        // agent writes the certificate before the Caddyfile that refers to it.
         let name = format!("0-{:016x}.pem", site.inputs());
         let text = site.render(&format!("{ROUTES_DIR}/{name}"));
         Ok(Section { text, pem: Some((name, content)) })
@@ -233,13 +241,15 @@ impl IngressController {
         let stored = self.stored_routes(state)?;
         let sites = Site::all(state).collect::<Vec<_>>();
         let hosts = sites.iter().filter(|site| site.tls() != TlsMode::None).map(|site| site.host);
-        // Nothing is recorded until Caddy has loaded the stored Caddyfile.
+        // `inspect` returns the certificate that Caddy serves for each host, or `None` until Caddy
+        // has loaded the stored Caddyfile. Nothing is recorded before that.
         let Some(mut served_certificates) =
             caddy.inspect(&stored.file.status_path(), hosts).await?
         else {
             return Ok(());
         };
 
+        // Caddy's log tells how its orders of certificates have gone, and so why one is missing.
         let orders = certificates::orders(&caddy.log().await?);
 
         // `None` removes a host's status. Every recorded host starts out that way, and the loop
@@ -258,6 +268,7 @@ impl IngressController {
                 certificate_error: certificate_error(site, &old, certificate.as_ref(), &orders),
                 certificate,
             };
+            // A host whose current section is neither stored nor refused yet keeps its old status.
             let is_loaded_or_refused = new.error.is_some() || self.is_current(state, site, &stored);
             if !is_loaded_or_refused || new == old {
                 continue;

@@ -103,11 +103,13 @@ impl Leader {
     /// `term`.
     #[tracing::instrument(name = "leader", skip(self, raft_status))]
     async fn lead(&self, term: u64, raft_status: &mut watch::Receiver<RaftStatus>) {
+        // Holds back a cron job's run until its images have been pulled.
         let mut prepulls = Prepulls::new(self.pull.clone());
         let mut applied = self.cluster.handle().subscribe_applied();
         let elected_at = Instant::now();
         let mut next_liveness_check = Instant::now();
-        // Besides settings, this carries the latest observations from one pass to the next.
+        // Besides the settings, `planning` carries the silent nodes, the migrations' progress and
+        // the nodes' loads from one pass to the next. `observe_nodes` and `balance` update them.
         let mut planning = PlannerConfig { steps_max: PLAN_STEPS_MAX, ..self.planning.clone() };
         let mut balancer = self.cluster.with_metrics(|_, _, now_ms| Balancer::new(now_ms));
         let mut next_balancing = elected_at + BALANCE_INTERVAL;
@@ -116,6 +118,8 @@ impl Leader {
             // Mark the state as seen before planning, so that any later entry ends the wait below.
             applied.borrow_and_update();
             let started = Instant::now();
+            // A new leader checks more often at first, because it can't place tasks until it
+            // notices that nodes have reconnected.
             let check_interval = check_interval_since(elected_at);
 
             let mut steps = Vec::new();
@@ -143,7 +147,8 @@ impl Leader {
                 continue;
             }
 
-            // Both arms are cancel safe: they only signal a change.
+            // Nothing took effect, so wait for a new log entry, the next check, or a change of
+            // leadership. Both arms are cancel safe: they only signal a change.
             tokio::select! {
                 _ = timeout(check_interval, applied.changed()) => sleep(planning_time).await,
                 _ = raft_status.changed() => {}

@@ -63,6 +63,7 @@ impl MaintenanceController {
     /// Observes the cluster, asks the node's agent what the current step needs to know, and carries
     /// out the decision.
     async fn advance(&self, state: &State, running: &Maintenance) {
+        // The nodes' loads are needed only for the capacity check before a machine's drain starts.
         let with_loads = running.step == MaintenanceStep::Waiting;
         let mut observation = self.api.observe_for_maintenance(with_loads).await;
         if let Some(question) = question(state, running, &observation) {

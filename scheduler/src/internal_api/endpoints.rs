@@ -152,6 +152,8 @@ impl EndpointsService {
 impl wire::endpoint_service_server::EndpointService for EndpointsService {
     type WatchStream = ReceiverStream<Result<EndpointUpdate, Status>>;
 
+    /// Opens a node's stream of updates. Refuses if this scheduler can't be sure that its state is
+    /// recent enough, so that it doesn't undo what the node has learned elsewhere.
     async fn watch(
         &self,
         request: Request<Streaming<EndpointSubscription>>,
@@ -171,6 +173,7 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         let (queue, responses) = mpsc::channel(RESPONSE_QUEUE_LEN);
         let (id, wake) = self.shared.lock().subscribers.open(node);
 
+        // A node may also subscribe to the service catalog: all workloads and their tasks.
         let catalog = first.catalog.then(|| CatalogCursor {
             changed: self.catalog_changed.subscribe(),
             read: None,

@@ -264,8 +264,10 @@ impl session_service_server::SessionService for SessionService {
         }
 
         let key_id = certificate.key.id();
-        // An agent sends its assignment only to a cluster on hold, which adopts it when it resumes.
-        // It is recorded first, because `admit` refuses every node during a hold.
+        // A cluster that may have lost log entries is *on hold*: it collects the nodes'
+        // assignments, and adopts them when it resumes. An agent sends its assignment only then.
+        // Record it before `admit`, which refuses every node during a hold. `record_claims` comes
+        // first here too, because it refuses a node whose key was revoked.
         if let Some(assignment) = assignment
             && self.cluster.handle().status().is_leader
         {
@@ -274,8 +276,11 @@ impl session_service_server::SessionService for SessionService {
             self.record_held_node(&name, report).await?;
         }
 
+        // Continue only as the leader, and only if the log has the last position that the agent has
+        // `seen`.
         self.admit(&name, seen).await?;
         self.check_not_cloned(&name, &info)?;
+        // A node's claims are the labels, capacity and addresses that it says it has.
         self.record_claims(&name, &key_id, &info).await?;
 
         let Attachment { session, cluster_version, welcome, signals } =

@@ -389,7 +389,7 @@ impl Host {
         // trigger an election.
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut batch = Vec::with_capacity(INPUT_BATCH_MAX);
-        let mut has_more = false;
+        let mut may_have_more_effects = false;
         loop {
             // Cancel safe: each arm either only waits, or returns everything that it takes.
             tokio::select! {
@@ -404,17 +404,18 @@ impl Host {
                 _ = clock.tick() => self.shared.replica.lock().tick(),
                 // Yield between turns to process ticks and peer messages. Otherwise followers would
                 // miss a busy leader's heartbeats.
-                () = yield_now(), if has_more => {}
+                () = yield_now(), if may_have_more_effects => {}
             }
 
             let effects = self.process_ready()?;
-            // `process_ready` has persisted the first snapshot, which these callers wait for.
+            // Callers that have initialized the cluster wait until its first snapshot is on disk.
+            // `process_ready` has just written it, so they can be answered.
             for reply in self.initialize_waiters.drain(..) {
                 let _ = reply.send(Ok(()));
             }
 
             // Performing effects can make more of them ready, so the next turn must not block.
-            has_more = effects.is_some();
+            may_have_more_effects = effects.is_some();
             if let Some(effects) = effects {
                 self.respond(effects);
             }
@@ -490,7 +491,8 @@ impl Host {
         let replica = &mut *shared.replica.lock();
         let Some(mut effects) = replica.ready()? else { return Ok(None) };
 
-        // Early messages needn't wait for the disk. The others are sent only after the save.
+        // A leader sends its entries to the followers early, so that their disks work in parallel
+        // with its own. All other messages are sent only after the save.
         self.send_to_peers(std::mem::take(&mut effects.early), replica);
         if !effects.persist.is_empty() {
             let started = Instant::now();
@@ -499,7 +501,8 @@ impl Host {
         }
 
         self.peers.set_members(replica.state().members());
-        // This must follow the save, which may remove all other snapshot files.
+        // A `draft` is a copy of the state, given when a snapshot is due. Start writing it only
+        // after the save, which may remove all snapshot files but its own.
         if let Some(draft) = effects.draft.take() {
             self.spawn_snapshot_write(draft)?;
         }

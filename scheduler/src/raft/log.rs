@@ -279,25 +279,25 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
     let invalid_record =
         |record, problem: String| LogError::InvalidRecord { path: path.into(), record, problem };
     let mut contents = LogContents::default();
-    for (number, payload) in payloads.iter().enumerate() {
+    for (record_index, payload) in payloads.iter().enumerate() {
         let record = WalRecord::decode(payload.as_slice())
-            .map_err(|e| invalid_record(number, e.to_string()))?;
-        if number == 0 {
+            .map_err(|e| invalid_record(record_index, e.to_string()))?;
+        if record_index == 0 {
             contents.snapshot = record.snapshot;
         }
         if record.hard_state.is_some() {
             contents.hard_state = record.hard_state;
         }
 
-        let added = record.entries.len();
+        let added_entries = record.entries.len();
         let entries = record.entries.into_iter();
         contents.append_or_overwrite(
             entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect(),
         );
 
-        if let Some((before, after)) = find_gap(&contents.entries, added) {
+        if let Some((before, after)) = find_gap(&contents.entries, added_entries) {
             return Err(invalid_record(
-                number,
+                record_index,
                 format!("the log has a gap: entry {after} follows entry {before}"),
             ));
         }

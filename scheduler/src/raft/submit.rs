@@ -140,6 +140,8 @@ fn command_result(proposal: Result<AppliedProposal, ProposeError>) -> CommandRes
     CommandResult { result }
 }
 
+/// Sends the queued submissions to the leader, one batch at a time, and passes each result to its
+/// caller. Runs until the queue is closed.
 async fn send_batches(raft: RaftHandle, peers: Peers, mut submissions: mpsc::Receiver<Submission>) {
     let own_id = raft.config().id;
     let mut status = raft.subscribe_status();
@@ -153,8 +155,8 @@ async fn send_batches(raft: RaftHandle, peers: Peers, mut submissions: mpsc::Rec
         let other_leader = leader.filter(|id| *id != own_id).and_then(|id| peers.channel(id));
         let call = send_request(&raft, other_leader, request);
 
-        // Cancel safe: the callers retry. A call to a dead leader must not hold up those to its
-        // successor.
+        // Give up on the call as soon as the leader changes, because a call to a dead leader would
+        // hold up the batches for its successor. Cancel safe: the callers retry.
         let response = tokio::select! {
             biased;
             response = timeout(ATTEMPT_TIMEOUT, call) => response.ok().flatten(),

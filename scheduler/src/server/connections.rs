@@ -179,6 +179,7 @@ impl Connections {
 }
 
 /// Serves one connection, adding its origin and its peer to the extensions of its requests.
+/// Canceling `stop` closes this connection gracefully, once its open requests are answered.
 async fn run(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
@@ -199,10 +200,13 @@ async fn run(
             let close_gracefully = close_gracefully.clone();
             let version = request.version();
 
-            router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
+            // If a handler drops an HTTP/1.1 body unread, the rest is discarded in the background.
+            let request = drain::on_drop(request);
+            router.clone().oneshot(request).map_ok(move |mut response| {
                 if origin.is_anonymous() {
-                    // Once the connection is halfway to its limit of responses or of time, it is
-                    // closed gracefully, so that it isn't cut off in the middle of a request.
+                    // An anonymous connection is cut off after a fixed time or number of responses.
+                    // Halfway to either limit, ask the client to reconnect, so that the cut doesn't
+                    // hit a request.
                     let has_many_responses = origin.count_anonymous_response();
                     if has_many_responses || opened.elapsed() > ANONYMOUS_LIFETIME / 2 {
                         ask_to_reconnect(version, response.headers_mut(), &close_gracefully);

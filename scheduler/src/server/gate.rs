@@ -164,6 +164,7 @@ impl Gate {
             return Err(ReadError::Removed.into());
         }
 
+        // Most calls are allowed by this scheduler's own state, without asking the leader.
         let authenticate = || Caller::authenticate(&self.cluster, &self.log, claim.clone());
         if let Some(caller) = authenticate().ok().filter(|caller| caller.check_call().is_ok()) {
             origin.trust();
@@ -184,8 +185,12 @@ impl Gate {
         Ok(caller)
     }
 
-    /// Counts a call against its user's share of this scheduler, and waits for the user's turn,
-    /// which only a tenant needs. A tenant's request is read first, because its size is charged.
+    /// Counts a call against its user's share of this scheduler, which limits the user's open
+    /// calls.
+    ///
+    /// A *tenant* is a user without cluster-wide operator rights. A tenant may have only a few
+    /// *heavy* calls open, and each call is charged a cost in time, which delays the tenant's next
+    /// turn. The request's size is part of the cost, so a tenant's request body is read here.
     async fn charge(
         &self,
         caller: Caller,
@@ -214,6 +219,8 @@ impl Gate {
             *request.body_mut() = bytes.into();
         }
 
+        // Wait until the tenant's earlier calls are paid off, and charge this one. Other users
+        // don't wait.
         share.turn(cost).await;
         Ok(caller.with_share(share))
     }

@@ -132,10 +132,12 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
 
     let client = &Client::with_sockets(&[SCHEDULER_SOCKET.into()])?;
     let cluster_id = bootstrap(machine, client).await?;
+    // If the command is repeated, the machine may already be a node, but only of this cluster.
     machine.check_in_no_cluster_except(Some(&cluster_id))?;
 
     join_as_first_node(&setup, &args.labels, client, out).await?;
 
+    // `over_ssh` passes this flag and parses the output, so nothing else is printed.
     if args.print_context {
         return out.yaml(&admin_context(client).await?);
     }
@@ -214,6 +216,9 @@ async fn admin_context(client: &Client) -> Result<ClientConfig> {
 
 /// Runs `cluster init` on another machine, and saves the admin context that it prints, named after
 /// `context_name`. Also saves a copy of the cluster key on this machine.
+///
+/// `destination` is the ssh address of `machine`. Its host name is the fallback for reaching a
+/// scheduler behind NAT.
 async fn over_ssh(
     args: &Args,
     machine: &Machine,
@@ -227,7 +232,8 @@ async fn over_ssh(
     let output = step(out, format!("creating the cluster on {machine}"), creating).await?;
     let mut context = parse_printed_context(&output)?;
 
-    // The context is saved even if the scheduler is unreachable, so that its token isn't lost.
+    // The context is saved even if the scheduler is unreachable, so that its token isn't lost. Such
+    // a context never replaces an existing one, but gets another name.
     let connected = connect_to_new_cluster(&mut context, destination).await;
     let is_reachable = connected.is_ok();
     let name = save_context(context, context_name, is_reachable)?;

@@ -110,8 +110,8 @@ pub(super) async fn rotate(
     let client = &connection.client()?;
     let status = best_status(client).await?;
 
-    // During a rotation, the request starts no other. So the command may then be repeated while a
-    // scheduler is down.
+    // A new rotation needs all schedulers. If one is already under way, the request below starts no
+    // other, so the user may repeat this command even while a scheduler is down.
     let is_rotating = !status.key_rotation.is_empty();
     if !is_rotating
         && let Some(down) = status.schedulers.iter().find(|scheduler| !scheduler.reachable)

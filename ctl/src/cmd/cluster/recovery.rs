@@ -1,4 +1,8 @@
 //! `cluster recover` and `cluster resume`.
+//!
+//! After a recovery or a restore, the cluster is *on hold*, because the schedulers' state may be
+//! older than what the nodes run. Each node reports what it runs, and resuming *adopts* those
+//! reports into the state.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -74,7 +78,8 @@ pub(super) async fn recover(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    // This client talks to only one scheduler: a failover must not repeat the call on a second.
+    // `survivor` is a client for the most up-to-date scheduler alone. The ordinary client could
+    // fail over and repeat the call, which would make a second scheduler the only one too.
     let (survivor, _status) = best_scheduler_and_status(client).await?;
     let survivor = survivor.ok_or_else(|| anyhow::anyhow!("no scheduler responds in time"))?;
 

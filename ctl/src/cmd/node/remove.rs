@@ -99,6 +99,7 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         let erasing = erase(machine, args.keep_packages);
         step(out, format!("erasing Dray from {machine}"), erasing).await?;
     } else if scheduler_id.is_some() {
+        // With `--no-ssh` nothing is erased, so a scheduler's machine keeps the cluster key.
         out.note(
             "The machine has the cluster key. If it may be stolen, run `clusterctl cluster \
              rotate-key`",
@@ -159,7 +160,9 @@ fn check_has_no_other_scheduler(
     Ok(())
 }
 
-/// Opens the node's machine, and checks that it is no other one.
+/// Connects to the node's machine over SSH, and checks that it really is this node of this cluster,
+/// so that no other machine is erased. `node` is `None` if an earlier attempt has already deleted
+/// the node.
 async fn open_machine(
     args: &Args,
     name: &str,

@@ -81,19 +81,20 @@ pub(super) fn print_imported(
         out.line(format_args!("volume/{} created on {}", volume.name(), volume.node))?;
     }
 
-    // If a name was taken, all volumes got the same numeric suffix, so checking the first is
-    // enough.
+    // If a name was taken, the scheduler gave all volumes the same numeric suffix, as in `data.1`,
+    // so checking the first is enough. `requested` may name a whole task rather than a volume, so
+    // the name that the volume should have had is derived by removing the suffix.
     if let Some(actual) = volumes.first().map(Volume::name)
         && actual != requested
-        && let Some(wanted) = without_numeric_suffix(actual)
+        && let Some(taken_name) = without_numeric_suffix(actual)
     {
         let actual = dray_model::namespace::absolute(actual, namespace);
-        let wanted = dray_model::namespace::absolute(wanted, namespace);
+        let taken_name = dray_model::namespace::absolute(taken_name, namespace);
         let attach_note =
             if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
-            "the name {wanted} was not available; to use the new volume, scale the workload to 0 \
-             and run `clusterctl volume attach {actual} {wanted}`{attach_note}"
+            "the name {taken_name} was not available; to use the new volume, scale the workload to \
+             0 and run `clusterctl volume attach {actual} {taken_name}`{attach_note}"
         ));
     }
 

@@ -310,6 +310,7 @@ fn probe(check: &Node, command: Node) -> Result<Node> {
     };
     let interval = nonzero_duration("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
     let timeout = nonzero_duration("timeout")?;
+    // Unlike Docker, Dray stops unhealthy containers, so it allows a minimum time for starting.
     let start_period = nonzero_duration("start_period")?.unwrap_or_default().max(START_PERIOD_MIN);
 
     // A probe's timeout can't exceed its interval. A configured timeout raises the interval, while

@@ -35,8 +35,9 @@ pub(super) struct ServiceGroup<'a> {
 /// Partitions the Compose services into groups that each become one workload, returned in
 /// dependency order.
 pub(super) fn all<'a>(services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a>>> {
-    // Each set has indexes into `services`. A service merges all earlier sets that have a member
-    // with which it must share a task.
+    // Each set holds the indexes into `services` of one future group. For each service, take out
+    // the sets that have a service with which it must share a task, and merge them and the service
+    // into one set.
     let mut sets: Vec<Vec<usize>> = Vec::new();
     for (index, service) in services.iter().enumerate() {
         let joined = sets.extract_if(.., |set| {

@@ -107,7 +107,8 @@ pub(super) fn inherited<'a>(
         }
 
         for mount in offered {
-            // The mount is converted again for this service, which may copy all of its values.
+            // Converting the mount again for this service may copy all of its values. Charge that
+            // to the budget, which limits how far a Compose file can expand in memory.
             budget.spend_on(mount.node)?;
             // The service's own mount wins over an inherited one at the same path.
             if service.mounts.iter().all(|own| own.target != mount.target) {
@@ -199,7 +200,8 @@ fn add_volume(
     }
 
     // Name the volume before the check for nesting. A bind mount of a missing file looks like an
-    // empty directory, and would otherwise be reported as a nested volume.
+    // empty directory, and `directory_name` reports it as not found. That helps the user more than
+    // an error about nested volumes.
     let (name, definition) = match &mount.source {
         MountSource::Named(name) => {
             (sanitize_name(name), cx.find_definition("volumes", name, node)?)

@@ -1,6 +1,9 @@
 //! Converts Compose networks. A cluster has a single network, so a project's networks become
 //! ingress rules (`allowFrom`), egress rules (`egress`) and, for the names that the namespace's DNS
 //! lacks, `hostAliases`.
+//!
+//! A *group* is a set of Compose services that become the containers of one workload. A service is
+//! *active* if the selected profiles enable it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -50,8 +53,10 @@ pub(super) fn convert(
     }
 
     // In Docker a service is reachable before it is healthy, and some services need each other to
-    // become healthy.
+    // become healthy. So let connections fall back to tasks that aren't ready.
     spec.set("unreadyFallback", spec.with_plain(true));
+
+    // As in Docker, a group that is only on `internal` networks can't reach the outside.
     if are_all_internal {
         spec.set("egress", spec.with_text("none"));
     }

@@ -228,7 +228,8 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
         let text = inputs.text(&path, &file.location)?;
         let is_raw =
             file.find("format").map_or(Ok(false), |format| choice(format, &[("raw", true)]))?;
-        // A value may refer to the project's variables, or else to those of earlier files.
+        // A value may refer to the project's variables, or else to those of earlier files. Each
+        // substitution is charged to the budget, which limits how far the files can expand.
         let look_up = |name: &str| {
             let earlier = || Some(variables.get(name)?.text().ok()?.to_owned());
             cx.merged.variables.get(name).or_else(|| inputs.budget.variable(earlier))

@@ -36,6 +36,8 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             continue;
         };
 
+        // This entry repeats a port, and is dropped. That is an error only if it would have
+        // published the port on another host port.
         let publish = port.find("publish");
         if publish.is_some() && publish != first.find("publish") {
             let problem = format!(
@@ -72,7 +74,8 @@ pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
 fn convert_entry(entry: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
     let container_ports = range(entry.required("target")?)?;
     let mut host_ports = published(entry, report)?;
-    // A single container port may have a range of host ports, and is published on the first.
+    // Ranges are paired port by port, so their lengths must match. The exception is a single
+    // container port with a range of host ports, which is published on the first of them.
     if let Some(host_ports) = &host_ports
         && container_ports.len() > 1
         && host_ports.len() != container_ports.len()

@@ -59,6 +59,8 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
         let names: Vec<_> = cycle.iter().map(|service| service.name).collect();
         format!("dependency cycle between services: {}", names.join(" -> "))
     })?;
+    // Services inherit mounts through `volumes_from`. This step follows the sort, so that a
+    // service's mounts are complete before another one inherits them.
     fill_in_from_others(&mut services, root, cx.inputs.budget)?;
     Ok(services)
 }
@@ -205,6 +207,7 @@ fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
     }
 
     for node in service.items_at("links")?.iter().chain(service.items_at("volumes_from")?) {
+        // The service's name comes first in both `SERVICE[:ALIAS]` and `SERVICE[:MODE]`.
         found.push(on_start(node.text()?.split(':').next().unwrap_or_default(), node));
     }
 

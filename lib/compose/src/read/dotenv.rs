@@ -6,7 +6,11 @@ use crate::Variables;
 use crate::limits::{Budget, VALUE_BYTES};
 use crate::node::{Result, SourceLocation};
 
-/// Parses an env file. Values may reference `outer` variables and variables from earlier lines.
+/// Parses an env file. Values may reference `outer` variables and, failing that, variables from
+/// earlier lines.
+///
+/// Each definition, and each reference to an earlier line, is charged to `budget`, because values
+/// that repeat earlier ones can grow exponentially.
 pub(crate) fn parse(
     file: &SourceLocation,
     text: &str,

@@ -31,7 +31,9 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str, budget: &Budget) ->
     Ok(documents)
 }
 
-/// Locates the value at the path `field`, and all values within it.
+/// Converts the parsed value at the path `field` to a [`Node`], giving it and all values within it
+/// their locations. Each value is charged to `budget`, which limits the memory that a Compose file
+/// can take.
 fn locate(
     parsed: ParsedNode,
     file: &Arc<ComposeFile>,

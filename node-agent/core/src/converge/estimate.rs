@@ -156,7 +156,9 @@ impl Rates {
     ) -> FreezeEstimate {
         let bandwidth = self.limited(limit);
         let files = &measured.files;
-        // Memory can go faster than the bandwidth suggests: a written page may be unchanged.
+        // Dirty memory can take less time than the bandwidth suggests, because a page that was
+        // written but hasn't changed isn't sent. So cap the time at what the latest round's pace
+        // implies.
         let memory_time = time(measured.memory_bytes, bandwidth).min(measured.memory_time_max());
         let files_time = files
             .scan_time

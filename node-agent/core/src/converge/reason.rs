@@ -25,7 +25,8 @@ pub(super) fn stuck(
 }
 
 /// Says by how much the freeze would miss its budget, whether files or memory dominate it, and what
-/// would help. `or_timeout` is appended to the settings that the user is advised to raise.
+/// would help. `or_timeout` follows the list of settings to raise: it is `" or timeout"` if a
+/// longer timeout could help, and otherwise empty.
 fn explain(
     budget: Duration,
     measured: &RoundMeasurement,

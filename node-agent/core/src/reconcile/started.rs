@@ -15,6 +15,8 @@ pub fn mark_started(
     action: &InstanceAction,
     now_ms: u64,
 ) {
+    // An action with a stage of its own moves the instance to that stage, and creates the instance
+    // if it is new. Any other action applies only to an existing instance.
     let instance = match stage_during(action) {
         Some(stage) => {
             let entry = observed.instances.entry(id.clone());
@@ -32,6 +34,7 @@ pub fn mark_started(
         InstanceAction::Start(task) => {
             instance.health = HealthStatus::Ready;
             instance.pause = PauseState::Off;
+            // A first start on this node continues from the scheduler's restart count.
             let is_restart = instance.last_exit.is_some();
             instance.restarts =
                 if is_restart { instance.restart_count(task) + 1 } else { task.restarts };

@@ -70,6 +70,8 @@ impl Unpacker {
                 .map_err(io_error("make the directory opaque"));
         }
 
+        // Skip the aufs metadata that old Docker versions left in layers. Its names also start with
+        // the whiteout prefix, so this check comes first.
         if name.starts_with(AUFS_PREFIX) {
             return Ok(());
         }

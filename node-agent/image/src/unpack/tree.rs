@@ -111,10 +111,12 @@ impl LayerTree {
     }
 
     /// Opens the directory `path`, first creating any missing components like `mkdir -p`. Marks
-    /// those as implied, and the layer's root as having implied directories.
+    /// those as implied (having no tar entry of their own), so that they can later get their owner
+    /// and mode from a lower layer. Also marks the layer's root as having such directories.
     fn ensure_directories(&mut self, path: &Path) -> io::Result<OwnedFd> {
         match self.resolve(path) {
-            // `NotADirectory` can mean that a whiteout is in the way of an implied directory.
+            // The path is created below. `NotADirectory` counts as missing too, because a whiteout
+            // may be in the way, which the new directory then replaces.
             Err(cause) if is_missing(&cause) => {}
             result => return result,
         }
@@ -125,7 +127,7 @@ impl LayerTree {
             prefix.push(component);
             if self.resolve(&prefix).is_err() {
                 let location = TreeLocation { parent, name: component.as_os_str().to_owned() };
-                location.create_directory_unless_taken()?;
+                location.create_directory_over_whiteout()?;
                 location.mark(IMPLIED)?;
                 let layer_root = self.locate(Path::new(""))?;
                 layer_root.mark(HAS_IMPLIED)?;
@@ -139,7 +141,7 @@ impl LayerTree {
     pub(super) fn create_directory(&mut self, location: &TreeLocation) -> io::Result<()> {
         match location.existing_file()? {
             ExistingFile::Absent | ExistingFile::Whiteout => {
-                location.create_directory_unless_taken()
+                location.create_directory_over_whiteout()
             }
             ExistingFile::Directory => match lremovexattr(location.path(), IMPLIED) {
                 Err(Errno::NODATA) => Ok(()),
@@ -147,7 +149,7 @@ impl LayerTree {
             },
             ExistingFile::Other => {
                 self.clear(location)?;
-                location.create_directory_unless_taken()
+                location.create_directory_over_whiteout()
             }
         }
     }
@@ -306,7 +308,7 @@ impl TreeLocation {
 
     /// Creates the directory. If it replaces an overlayfs whiteout, it is marked opaque so that the
     /// lower layers stay hidden.
-    fn create_directory_unless_taken(&self) -> io::Result<()> {
+    fn create_directory_over_whiteout(&self) -> io::Result<()> {
         let whiteout = matches!(self.existing_file()?, ExistingFile::Whiteout);
         if whiteout {
             unlinkat(&*self.parent, &self.name, AtFlags::empty())?;

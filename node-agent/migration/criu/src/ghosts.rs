@@ -1,9 +1,12 @@
 //! Makes CRIU restore a deleted file from an existing one, which already has its contents, instead
 //! of from its images.
 //!
-//! CRIU does that for a deleted file that still has another link ("link remap"): it links a
-//! stand-in to the old path, opens that, and removes both names. So the patch turns each use of the
-//! ghost file into such a remap.
+//! CRIU normally saves a deleted file that is still in use in its images, as a *ghost* file. For
+//! each use, a *remap* in `remap-fpath.img` tells it to open the ghost instead of the old path.
+//!
+//! A deleted file that still has another link gets a *link remap* instead: CRIU links an existing
+//! file (the *stand-in*) to the old path, opens that, and removes both names. So this module turns
+//! the remaps to a ghost whose contents already exist into link remaps.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -98,6 +101,7 @@ pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
         replacements.insert(ghost.number, first);
     }
 
+    // In a remap to a ghost, the `stand_in` field holds the ghost's number.
     ImageFile::load(remaps)?.edit_each(|remap: &mut Remap<'_>| {
         if remap.kind()? == remap_kind::GHOST
             && let Some(first) = replacements.get(&remap.stand_in()?)

@@ -130,7 +130,8 @@ fn redirect_clone(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<
     init.set_clone_result(0, original_mask)?;
     ptrace::detach(init.pid)?;
     criu.set_clone_result(to_register(init.pid), original_mask)?;
-    // CRIU writes `uid_map` and `gid_map`: one call for each.
+    // CRIU believes that it has created a user namespace, and writes its `uid_map` and `gid_map`.
+    // The joined namespace has its maps already, so both writes fail. Make each appear to succeed.
     fake_id_map_write(criu.pid)?;
     fake_id_map_write(criu.pid)?;
     ptrace::detach(criu.pid)

@@ -1,5 +1,8 @@
 //! Validates and applies, on the migration's target node, the records of one file transfer round
 //! (one incremental pass over a directory tree).
+//!
+//! The *model* (`tree`) is an in-memory record of the files received so far. Each change is made
+//! both on disk and in the model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -109,8 +112,9 @@ impl<'a> RoundApplier<'a> {
         };
 
         let parent = open_parent(&mut self.parent, self.root, &remove.path)?;
-        // The model returns the inode only if this was its last path. A tmpfs keeps that inode,
-        // because the removal may be half of a rename.
+        // The model returns the inode only if this was its last path. The removal may be half of a
+        // rename, and a tmpfs never reuses an inode number. On a tmpfs, `remove_last` therefore
+        // moves the inode to a staging directory instead of deleting it.
         let removed = if removed_inode.is_some() {
             self.numbering.remove_last(parent, name)
         } else {
@@ -118,7 +122,8 @@ impl<'a> RoundApplier<'a> {
         };
         removed.map_err(|cause| failed("remove", &remove.path, cause))?;
 
-        // Forget the directory's deferred time, and the cached parent, which may be that directory.
+        // A removed directory must not have its modification time set at the end of the round. Also
+        // drop the cached descriptor of the last parent, which may be this directory.
         if kind == EntryKind::Directory {
             self.directories.remove(&remove.path);
             self.parent = ParentCache::default();
@@ -143,8 +148,9 @@ impl<'a> RoundApplier<'a> {
 
         // This rejects a path that could lead out of the tree.
         split_checked(&entry.path)?;
-        // On a tmpfs, the directory in which reserved inodes wait exists on disk but not in the
-        // model. Requiring a known parent keeps the sender from creating files in it.
+        // On a tmpfs, inodes that have no path yet wait in a staging directory, which exists on
+        // disk but not in the model. Require a parent that the model knows, so that the sender
+        // can't create files in the staging directory.
         if matches!(self.numbering, Numbering::Tmpfs { .. })
             && self.tree.node(parent(&entry.path)).is_none()
         {

@@ -58,7 +58,9 @@ pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attri
         value.clear();
         value.reserve(XATTR_BYTES_MAX);
         lgetxattr(&entry, name.as_slice(), spare_capacity(&mut value))?;
-        // The origin's generation number differs between nodes, and ext4 accepts zero for any.
+        // overlayfs's origin attribute identifies the image's file from which this one was copied
+        // up, by inode number and generation. The generation differs between nodes, so replace it
+        // with zero, which ext4 accepts for any generation.
         if name == ORIGIN && value.len() == ORIGIN_BYTES {
             value[ORIGIN_GENERATION_AT..].fill(0);
         }

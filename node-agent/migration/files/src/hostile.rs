@@ -166,7 +166,8 @@ fn rejects_entries_a_container_cannot_create() {
             .unwrap()
             .with_policy(TreePolicy { purpose, owners: vec![0..100, 70_000..70_001] });
 
-        // The stream has no end record, so it always fails.
+        // The stream has no end record, so `apply` fails even for an allowed entry. The kind of
+        // error tells whether the policy has rejected the entry.
         let error = target.apply(after_root(vec![entry.clone()]).as_slice()).unwrap_err();
         assert_eq!(
             matches!(error, TreeApplyError::Forbidden { .. }),

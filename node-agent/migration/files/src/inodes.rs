@@ -80,10 +80,13 @@ impl Numbering {
         let Self::Tmpfs { staging, highest, reserved_bytes } = self else {
             return invalid_stream("unexpected reservation of an inode");
         };
+        // A tmpfs can't go back to a number, and counting up to a huge one would take too long.
         if entry.inode <= *highest || entry.inode > TMPFS_INODE_MAX {
             return Err(inode_unavailable(entry));
         }
 
+        // Each inode takes kernel memory, as does a symlink's target, so limit how much the sender
+        // can have reserved.
         *reserved_bytes += TMPFS_INODE_BYTES + entry.target.len() as u64;
         if *reserved_bytes > max_bytes {
             return Err(TreeApplyError::TooLarge { max_bytes });
@@ -111,6 +114,8 @@ impl Numbering {
             // The lowest numbers are set aside for the files that overlayfs and a migration need.
             Self::Ext4(_) if entry.inode < FIRST_CONTAINER_INODE => Err(inode_unavailable(entry)),
             Self::Ext4(goal) => create_at_goal(goal, parent, name, entry),
+            // The number comes from a list by path, instead of from the entry. A path that the list
+            // lacks has no number, which the error shows as 0.
             Self::Listed(goal, inodes) => {
                 let Some(&inode) = inodes.get(&entry.path) else {
                     return Err(TreeApplyError::Inode { path: path_of(&entry.path), inode: 0 });

@@ -18,7 +18,9 @@ pub fn list_inodes(tree: &Path) -> io::Result<Vec<u64>> {
     Ok(inodes_by_path(tree)?.into_values().collect())
 }
 
-/// Copies a read-only tree into the empty ext4 at `copy`. `inodes` is from [`list_inodes`].
+/// Copies a read-only tree into the empty ext4 at `copy`, and gives its files the numbers in
+/// `inodes`. Those are the result of [`list_inodes`] for an equal tree, so they are in the order of
+/// the paths.
 ///
 /// # Errors
 /// Fails if `inodes` is for a tree with another number of files, or has a number that is taken.
@@ -32,10 +34,13 @@ pub fn copy_with_inodes(tree: &Path, copy: &Path, inodes: &[u64]) -> io::Result<
         )));
     }
 
-    let wanted = paths.zip(inodes.iter().copied()).collect();
-    let receiver = TreeReceiver::open(copy).and_then(|receiver| receiver.with_inodes(wanted));
+    let inode_of_path = paths.zip(inodes.iter().copied()).collect();
+    let receiver =
+        TreeReceiver::open(copy).and_then(|receiver| receiver.with_inodes(inode_of_path));
     let mut receiver = receiver.map_err(io::Error::other)?;
 
+    // Copy as between two nodes, but through a pipe. If the receiver fails, its end of the pipe
+    // closes, which ends the sender too.
     let (reader, writer) = io::pipe()?;
     thread::scope(|scope| {
         let sending = scope.spawn(|| send(tree, BufWriter::new(writer)));

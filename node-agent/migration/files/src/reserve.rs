@@ -1,9 +1,11 @@
 //! Finds the inodes of a tmpfs that the target must create before a round can use them.
 //!
-//! The target can only count upward ([`crate::inodes`]), so a round must announce every file up to
-//! its highest number. A scan of a running container misses files that are being created or
-//! renamed. So the first scan sets the round's highest number, and further scans look for the files
-//! below it.
+//! Files keep their inode numbers on the target. But a tmpfs assigns numbers in ascending order and
+//! never reuses one ([`crate::inodes`]), so the target can't go back to a number that it skipped.
+//! Each round of the transfer must therefore announce, or *reserve*, every file up to the round's
+//! highest inode number. A scan of a running container misses files that are being created or
+//! renamed. So the round's own scan sets the highest number, and further scans in this module look
+//! for the files below it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
@@ -35,8 +37,9 @@ impl Reservations {
         self.inodes.contains(&inode)
     }
 
-    /// Returns the new files with numbers up to `highest` in ascending order, and counts them as
-    /// created.
+    /// Returns the files whose inode numbers are above all reserved so far and at most `highest`,
+    /// in ascending order, and records them as reserved. `is_live` says that the container is
+    /// running, so that the tree may change during a scan.
     pub(super) fn reserve_up_to(
         &mut self,
         root: &TreeRoot,
@@ -113,7 +116,8 @@ impl Search {
         name: &OsStr,
         path: &[u8],
     ) -> Result<FileType, Errno> {
-        // A descriptor keeps a symlink's number and target together.
+        // Read the inode number and a symlink's target through one descriptor. Two lookups by name
+        // could find different files, if the container replaces the file in between.
         let file = openat(
             directory,
             name,

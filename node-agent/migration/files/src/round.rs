@@ -165,8 +165,9 @@ impl<W: Write> RoundSender<'_, W> {
         let (stat, file) = stat_and_open(directory, name, path)?;
 
         let mut entry = entry_from_stat(path, &stat);
-        // An inode number of zero lets the target choose. The root exists there already, so it
-        // can't be given a number.
+        // `reservations` is set if the files must keep their inode numbers. Otherwise `entry.inode`
+        // stays zero, which lets the target choose. The root (the empty path) exists on the target
+        // already, so it can't be given a number.
         if self.reservations.is_some() && !path.is_empty() {
             entry.inode = stat.st_ino;
         }
@@ -182,8 +183,9 @@ impl<W: Write> RoundSender<'_, W> {
             attributes.ok_or_else(|| TreeSendError::Attributes { path: path_of(path) })?;
 
         if file.is_none() {
-            // The path may have been replaced since the stat. A symlink must not get the
-            // replacement's attributes.
+            // Anything but a regular file isn't open, and its path may have been replaced since the
+            // stat. Check that it hasn't, or a symlink could be sent with the replacement's
+            // attributes.
             let now = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
             if now.st_ino != stat.st_ino {
                 return Err(TreeSendError::Changed { path: path_of(path) });
@@ -285,6 +287,8 @@ impl<W: Write> RoundSender<'_, W> {
         // Record what was sent even if reading failed midway, so that the model still matches the
         // target node's copy. The error is returned afterwards.
         let id = self.tree.insert_or_update(&found.entry, blocks);
+        // The next scan compares the file with this stamp to detect changes. From `resent_bytes`,
+        // it estimates how much of a changed file will have to be sent.
         let mut stamp = self.stamp_after_send(&found, &outcome);
         if exists_on_target {
             stamp.resent_bytes = Some(self.summary.data_bytes - data_bytes_before);

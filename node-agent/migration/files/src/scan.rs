@@ -1,5 +1,10 @@
 //! Scans a directory tree's metadata, without reading file content, to plan what the next file
 //! transfer round must send.
+//!
+//! The scan compares the files with two records of earlier rounds. The *model* (`self.tree`)
+//! describes the tree as it is on the target, with one *node* for each inode. A node's *stamp* has
+//! the `stat` fields that the file had when it was last sent. A stamp is *settled* if the file's
+//! next change is guaranteed to update its timestamps.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
@@ -102,6 +107,8 @@ impl TreeScan<'_> {
         }
 
         self.plan_changed_parents();
+        // A scan may skip unchanged paths. If a new hard link refers to one of them, this flag
+        // tells the caller to repeat the scan with every path.
         self.plan.lacks_link_target = self.has_skipped_link_target();
         Ok(self.plan)
     }
@@ -154,6 +161,7 @@ impl TreeScan<'_> {
     }
 
     /// Lists the directory at `path`, scans each entry, and plans to remove those that are gone.
+    /// Adds its subdirectories to `pending`.
     fn scan_all_children(
         &mut self,
         path: &[u8],
@@ -167,8 +175,8 @@ impl TreeScan<'_> {
         }
         self.plan_removal_of_unseen(path);
 
-        // The next scan must list the directory again if its metadata differs from what was sent.
-        // `plan_changed_parents` also demands that if entries were added or removed.
+        // If the directory still matches its stamp, the next scan may skip listing it. If entries
+        // were added or removed, `plan_changed_parents` sets `needs_listing` again later.
         let stat = fstat(&directory).map_err(failed)?;
         if let Some(stamp) = self.stamp(path) {
             stamp.needs_listing = !stamp.matches(&stat);
@@ -254,14 +262,16 @@ impl TreeScan<'_> {
         let Some(stamp) = self.stamps.get(&id).copied() else { return Finding::New };
         let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
 
-        // A directory with another inode number must be created again, and so must everything in
-        // it. A `node.inode` of zero means that the transfer doesn't preserve the number.
+        // The target must create the entry again if its kind or its inode number has changed, or if
+        // its directory will be removed and created again. A `node.inode` of zero means that the
+        // transfer doesn't preserve the number.
         let is_renumbered = node.inode != 0 && node.inode != stat.st_ino;
         if kind != node.kind || is_renumbered || self.plan.remove.contains(parent(path)) {
             return Finding::Replaced;
         }
 
         if kind != EntryKind::Directory {
+            // Another file has taken the name since the last round, for example through a rename.
             if stamp.inode != stat.st_ino {
                 return Finding::Replaced;
             }
@@ -288,7 +298,7 @@ impl TreeScan<'_> {
         }
 
         // Expect as much change as when the file was last resent. Without that history, expect the
-        // whole file.
+        // whole file. Add the bytes that an earlier round has left uncompared (`left_bytes`).
         let changed_bytes =
             if is_stat_unchanged { 0 } else { stamp.resent_bytes.unwrap_or(size(stat)) };
         self.add_estimate(stat, Some(changed_bytes.saturating_add(stamp.left_bytes)));

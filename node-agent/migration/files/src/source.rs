@@ -17,6 +17,9 @@
 //! In a frozen round, any concurrent change is an error. Afterwards only CRIU is expected to change
 //! the tree: it creates links to deleted files that are still open (`link_remap`), which updates
 //! timestamps as usual.
+//!
+//! The *model* (`tree`) is the sender's in-memory record of what the target has. A scan compares
+//! the real tree with the model to plan a round.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -148,13 +151,14 @@ impl TreeSender {
         pids: &[i32],
         should_continue: &dyn Fn() -> bool,
     ) -> Result<FileRoundStats, TreeSendError> {
-        // Only success clears the flag: after an error, the model may not match the target's copy.
+        // After an error, the model may not match the target's copy, so no further round may be
+        // sent. Set the flag now and clear it at the end, so that every early return leaves it set.
         if self.poisoned {
             return Err(TreeSendError::Poisoned);
         }
         self.poisoned = true;
 
-        // A ctime, as seconds and nanoseconds.
+        // A file whose ctime (seconds, nanoseconds) isn't before this time is unsettled.
         let settled_before = (now()? - SETTLE_SECONDS, 0);
         // List the mappings before any stat, so that writes through later mappings show in the
         // timestamps.
@@ -164,6 +168,8 @@ impl TreeSender {
 
         let mut out = FrameWriter::new(out);
         out.record(&TreeRecord::Start(Start { format: FORMAT, round: self.rounds }))?;
+        // A tmpfs assigns inode numbers only in ascending order. To keep the numbers, the target
+        // must create (reserve) the round's new inodes before it gets their paths.
         self.send_reservations(&mut out, plan.highest_inode, state)?;
 
         let mut round = RoundSender {
@@ -281,11 +287,13 @@ impl TreeSender {
         mapped: &MappedFiles,
         suspects: Option<Suspects>,
     ) -> Result<RoundPlan, TreeSendError> {
+        // Choose which files to reread even if their timestamps are unchanged.
         let recheck = if self.last_round_state == TreeState::Frozen && state == TreeState::Frozen {
             // The container hasn't run since the last round.
             Recheck::Nothing
         } else if self.root.tmpfs {
-            // Writes through a mapping never update the timestamps there.
+            // On a tmpfs, writes through a mapping never update the timestamps, so reread all
+            // files.
             Recheck::Files
         } else {
             Recheck::Unsettled

@@ -25,6 +25,9 @@ impl Suspects {
         let mut suspect_nodes = Vec::new();
         table.read(|ext4| {
             for (id, stamp) in stamps {
+                // An equal change time proves something only if the stamp is `settled`, meaning
+                // that any later change must update the time. A directory that `needs_listing` is
+                // visited anyway, because the target may not have exactly its entries yet.
                 let is_unchanged = stamp.settled
                     && !stamp.needs_listing
                     && ext4.change_time(stamp.inode) == Some(stamp.ctime);
@@ -42,6 +45,8 @@ impl Suspects {
             return Some(suspects);
         }
 
+        // A file that is mapped through another device, such as the container's overlay, is known
+        // only by its base name, so every path with that name is a suspect.
         for (path, id) in tree.paths() {
             if suspect_nodes.binary_search(&id).is_ok() || mapped.has_name(path) {
                 suspects.add(path);

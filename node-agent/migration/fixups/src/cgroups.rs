@@ -6,8 +6,8 @@
 //!          ─► move them ─► apply the settings
 //! ```
 //!
-//! The record is untrusted. It can only do what the container could: nothing is written to its own
-//! cgroup except the controllers for its children.
+//! The record is untrusted, so it can only do what the container could. Nothing is written to the
+//! container's own cgroup (the *top*) except the controllers for its children.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -160,12 +160,15 @@ impl CgroupTree {
             return Ok(());
         }
 
+        // Only a container with `systemd: true` owns its cgroup and may have cgroups below it. The
+        // cgroup's owner is then the container's root user.
         let operation = "restore cgroups in a container without `systemd: true`";
         let Some(root_uid) = delegated_root_uid(freezer).context(operation)? else {
             return Err(OsError::new(operation, io::ErrorKind::PermissionDenied));
         };
 
-        // The list starts with the container's own cgroup (the top), which is no descendant.
+        // The list starts with the container's own cgroup (the top). Reject a record that has too
+        // many descendants, or that lists the top again.
         let descendants = &self.0[1..];
         if descendants.len() > cgroup::DESCENDANTS_MAX || descendants.iter().any(Subgroup::is_top) {
             return Err(OsError::new(
@@ -199,6 +202,8 @@ impl CgroupTree {
 
         let mut host_pids =
             processes(freezer).map_err(io::Error::other).context("list the restored processes")?;
+        // An open `*.pressure` file has lost its trigger in the migration. Give it a new one, or
+        // poll(2) would report an error forever and systemd would spin.
         for pid in host_pids.values() {
             arm_pressure_files(*pid).context("arm a pressure file")?;
         }

@@ -110,6 +110,8 @@ pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
             .context(format_args!("list the open files of process {host_pid}"))?;
         for fd in file_fds {
             let locks = locks(host_pid, fd)?;
+            // Flag Lucene's lock files outside of volumes: Lucene stops writing if such a file's
+            // birth time changes.
             let needs_birth_time = !locks.is_empty() && needs_birth_time(host_pid, fd)?;
             found.extend(locks.into_iter().map(|lock| HeldLock {
                 process: container_pid,

@@ -95,10 +95,11 @@ fn trace(
     loop {
         let (pid, stop) = ptrace::await_any()?;
 
-        // Each process first stops with a trap.
+        // A newly traced process first stops with a trap. Learn its PID in the container then.
         if stop == StopReason::Trap {
             container_pids.insert(pid, container_pid(pid)?);
-            // A terminal setup follows forks by itself, once init has created the terminals.
+            // Trace the process's future children too. An unfinished terminal setup turns that on
+            // by itself, once init has created the terminals.
             if terminal_setup.is_done() {
                 ptrace::follow_forks(pid)?;
             }

@@ -123,7 +123,9 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
     }
 
     if !addresses.is_empty() && vdso.original != vdso.current {
-        // CRIU omits the vDSO that it has added, so a checkpoint couldn't be restored anywhere.
+        // The process has already moved to another kernel, where CRIU added a second vDSO. CRIU
+        // omits that vDSO from a dump, so a handler that returns into it couldn't be restored on
+        // any node.
         return Err(io::Error::other(
             "one may return into a vDSO that can't be dumped: try again later, or restart the task",
         ));

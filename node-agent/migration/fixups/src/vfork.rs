@@ -56,6 +56,8 @@ pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
 /// Thaws and refreezes the container until no thread is in vfork(2) or in the vDSO, or until the
 /// timeout, which is no error. Leaves the container frozen. Must run on a thread of its own, whose
 /// exit detaches from the traced threads.
+///
+/// A thread must leave the vDSO because the target's kernel may have a different one.
 fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
     let started = Instant::now();
     loop {
@@ -68,6 +70,9 @@ fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
         let UnsettledThreads { in_vfork, mut in_vdso } = unsettled;
         // A thread that a signal has stopped must not run, so it stays in the vDSO.
         in_vdso.retain(|thread| !thread.is_stopped);
+
+        // Interrupt each thread before the thaw. A vfork parent then stops as soon as its wait
+        // ends, and `stop_outside` can stop the other threads once they have left the vDSO.
         for tid in in_vfork.iter().chain(in_vdso.iter().map(|thread| &thread.tid)) {
             // Fails for a thread that an earlier iteration already seized.
             let _seized = seize(*tid).and_then(|()| interrupt(*tid));
@@ -75,6 +80,7 @@ fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
 
         freezer.thaw()?;
         vdso::stop_outside(in_vdso, started + VDSO_TIMEOUT);
+        // Give the vfork children time to call execve(2).
         if !in_vfork.is_empty() {
             thread::sleep(THAW_DURATION);
         }

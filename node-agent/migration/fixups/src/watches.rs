@@ -52,7 +52,8 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
     find_paths(&root, watched).paths
 }
 
-/// Returns the watched symlinks that lead nowhere. CRIU follows a symlink to restore its watch.
+/// Returns the watched symlinks that lead nowhere. CRIU follows a symlink to restore its watch, so
+/// it can't restore a watch on one of these.
 ///
 /// This searches the overlay's `layers`, because listing its `root` would trigger the watches.
 ///
@@ -78,8 +79,9 @@ pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec
     for layer in layers {
         let layer = open_directory(CWD, layer, ResolveFlags::empty())?;
         let device = fdinfo_device(fstat(&layer)?.st_dev);
-        // overlayfs puts the layer's number into the upper half of an inode number. The lower half
-        // is the file's number within that layer.
+        // A watch names its file by the overlay's device and inode number, so translate both to
+        // what this layer reports. overlayfs puts the layer's number into the upper half of an
+        // inode number. The lower half is the file's number within that layer.
         let inodes = watched.iter().map(|(_, inode)| (device, inode & 0xffff_ffff)).collect();
 
         let search = find_paths(&layer, inodes);

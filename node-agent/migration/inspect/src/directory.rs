@@ -35,8 +35,9 @@ impl DirectoryPosition {
         let directory = duplicate_fd(pidfd(pid)?, fd)?;
         let counts_entries = match fstatfs(&directory)?.f_type {
             libc::TMPFS_MAGIC => true,
-            // A small offset is a count, because ext4's hashes have 64 bits. A directory may also
-            // have been merged since it was opened, in which case it shows one link.
+            // overlayfs counts entries only in a merged directory, and otherwise passes ext4's hash
+            // through. Hashes have 64 bits, so an offset that fits into 32 is a count. A directory
+            // may also have become merged since it was opened, which shows as a link count of one.
             libc::OVERLAYFS_SUPER_MAGIC => {
                 u32::try_from(offset).is_ok() || fstat(&directory)?.st_nlink == 1
             }
@@ -46,8 +47,9 @@ impl DirectoryPosition {
             return Ok(Self::Portable);
         }
 
-        // No entry fits into this buffer, so the read consumes nothing: it fails with `EINVAL` if
-        // an entry is left. `ENOENT` means that the directory has been deleted.
+        // Find out whether an entry is left, without moving the offset that the process shares with
+        // this descriptor. No entry fits into the buffer, so the read consumes nothing, and fails
+        // with `EINVAL` if one is left. `ENOENT` means that the directory has been deleted.
         match RawDir::new(&directory, &mut [MaybeUninit::uninit(); 16]).next() {
             None | Some(Err(Errno::NOENT)) => Ok(Self::End),
             Some(Ok(_) | Err(Errno::INVAL)) => Ok(Self::Midway),

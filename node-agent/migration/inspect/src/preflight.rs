@@ -235,6 +235,8 @@ fn gather_quick_facts(
     let failed = |cause| PreflightError::Init { init, cause };
     dray_process::kernel::ensure_readable().map_err(failed)?;
     let pids = freezer.pids()?;
+    // Limits the agent's memory for the facts, since a container may have any number of descriptors
+    // and mappings.
     let mut budget = facts::MemoryBudget::default();
     let init_facts = facts::process(init, sockets, &mut budget).map_err(failed)?;
 
@@ -255,6 +257,7 @@ fn gather_quick_facts(
         }
     }
 
+    // The loop ignores the error of a process that has exited, even if it exceeded the budget.
     budget.check().map_err(failed)?;
     Ok(ContainerFacts {
         processes,

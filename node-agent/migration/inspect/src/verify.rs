@@ -116,7 +116,8 @@ impl EarlyInspection {
         }))
     }
 
-    /// Records the process state that CRIU's dump will disturb, then records the rest of the
+    /// Continues the recording that [`Self::start`] has begun with the memory mappings. Records the
+    /// threads before it returns, because CRIU's dump will disturb them, and the rest of the
     /// container's state in the background. CRIU must have stopped all threads.
     ///
     /// # Errors
@@ -213,7 +214,8 @@ impl SnapshotLoader {
                 .map_err(VerifyError::Reapply)?;
         }
 
-        // The chroot comes last, because the steps above need init to see the whole file system.
+        // If init had called chroot(2), repeat that last, because the steps above need init to see
+        // the whole file system.
         root::restore(&expected, &container).map_err(VerifyError::Reapply)?;
         Ok(RestoreVerifier { expected, container, early: None })
     }
@@ -255,6 +257,8 @@ impl RestoreVerifier {
         }
         ContentChecksums::verify(container, &spec.images)?;
 
+        // Only tests skip this step. A property that can't be reapplied is no error yet:
+        // `reapply_errors` explains the difference if the comparison below finds one.
         let reapply_errors = if reapplies_state(spec.verify) {
             peers::restore_peer_credentials(expected, container, &spec.cgroups)
                 .map_err(VerifyError::Reapply)?;
@@ -272,7 +276,8 @@ impl RestoreVerifier {
             !is_excused(difference, expected, spec, added_restrictions)
         };
 
-        // Fast path: the early inspection shows no difference.
+        // Fast path: use the inspection that `start_early_inspection` began in the background while
+        // CRIU was finishing. If that shows no difference, the container needn't be read again.
         if let Some(early) = early
             && let Ok(actual) = complete_inspection(early, container)
             && !expected.missing_from(&actual).any(|difference| is_unwanted(&difference))
@@ -338,8 +343,9 @@ pub fn record(spec: &DumpSpec) -> Result<(), VerifyError> {
         .map_err(VerifyError::Snapshot)
 }
 
-/// Compares a frozen container that CRIU had no part in with what [`record`] has written to `dir`.
-/// A copy that `shares_files` with its original gets its locks later.
+/// Compares a frozen container that was restored without CRIU (by pre-restore) with the original's
+/// state, which [`record`] has written to `dir`. If the container `shares_files` with the original,
+/// missing file locks are excused, because it can take them only once the original is dead.
 ///
 /// # Errors
 /// Returns `Changed` or `Contents` if the container differs from the record, and `Snapshot` or
@@ -351,6 +357,7 @@ pub fn compare(
     shares_files: bool,
 ) -> Result<(), VerifyError> {
     let expected = Snapshot::read(&dir.join(SNAPSHOT_FILE)).map_err(VerifyError::Snapshot)?;
+    // No container may exceed this node's hard resource limits, so expect at most those.
     let expected = reapply::clamp_limits(expected);
     let max_downtime = None;
     let container =

@@ -240,7 +240,8 @@ fn fill(store: SealedStore, pids: &[i32], reports: &OwnedFd) -> Result<PagerRepo
     Ok(PagerReport::Filled { pages, faults, ms })
 }
 
-/// Takes over the page faults of all restored processes, before any of them runs.
+/// Takes over the page faults of all restored processes, before any of them runs. `pids` are their
+/// host PIDs, and `shim` is the pager's socket to the shim.
 fn attach<'a>(
     store: SealedStore,
     pids: &[i32],
@@ -253,6 +254,8 @@ fn attach<'a>(
         .open("/dev/userfaultfd")
         .map_err(PagerError::Device)?;
 
+    // The page store identifies processes by their PIDs in the container, so map those to host
+    // PIDs. A process whose PID can't be read is an error below, if the store has pages for it.
     let pid_in_container = |pid: i32| container_pid(pid).ok().flatten();
     let host_pids: BTreeMap<u32, i32> =
         pids.iter().filter_map(|pid| Some((pid_in_container(*pid)?, *pid))).collect();
@@ -275,6 +278,7 @@ fn attach<'a>(
     filled.into_iter().collect::<Result<(), _>>()?;
 
     let spaces = processes.into_iter().map(Attached::into_space).collect();
+    // The server watches these to stop once all processes have exited.
     let pidfds = pids.iter().filter_map(|pid| pidfd(*pid).ok()).collect();
     Ok(FaultServer::new(store, fetcher, spaces, pidfds))
 }

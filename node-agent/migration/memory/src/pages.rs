@@ -156,7 +156,8 @@ impl PageStore {
         pages: &[u8],
     ) -> Result<(), PageStoreError> {
         let span = pages_at(address, pages.len())?;
-        // The number may stand for a memfd, whose pages go straight into that file.
+        // Memfds are numbered like processes, so `process` may stand for one. A memfd's pages go
+        // straight into that file, and need no slots.
         if let Some(memfd) = self.memfds.get_mut(&process) {
             return memfd.write(span, pages).map_err(PageStoreError::Write);
         }

@@ -114,14 +114,16 @@ impl Process {
                 threads.push(Thread { id, tid, handle, task });
             }
         }
+        // The main thread comes first. If it is missing, the process is exiting.
         let leader = threads.first().ok_or(Unsupported::Unsettled)?;
         require(leader.tid == pid, Unsupported::Unsettled)?;
 
         let parent_task = leader.task.follow("real_parent", "task_struct")?;
         let (_, parent) = namespace.ids_of(&parent_task.follow("group_leader", "task_struct")?)?;
 
-        // Which of the parent's threads has forked matters only for `PR_SET_PDEATHSIG`. Without
-        // that, the main thread stands in, whose ID is the process's.
+        // `PR_SET_PDEATHSIG` fires when the thread that forked this process exits, so record that
+        // thread if the signal is set. Otherwise any thread of the parent will do, so use its main
+        // thread, whose ID is the parent's.
         let mut parent_thread = parent;
         for thread in &threads {
             if thread.task.is_set("pdeath_signal")? {

@@ -1,7 +1,9 @@
 //! Users, groups and capabilities (credentials(7), capabilities(7)).
 //!
-//! A thread of the copy has all capabilities inside the container until its last batch. What it
-//! keeps then is limited by the target's own sandbox, whatever the source says.
+//! The *copy* is the container's processes as they are built on the target. Its threads run the
+//! system calls that are appended to a [`Script`], and have all capabilities inside the container
+//! until their last batch of calls. What a thread keeps then is limited by the target's own
+//! sandbox, whatever the source says.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -107,8 +109,8 @@ impl Credentials {
         })
     }
 
-    /// Gives the current thread these credentials. Fails if they include a capability that the
-    /// target's `sandbox` doesn't allow.
+    /// Appends the system calls that give these credentials to the thread that `script` has
+    /// selected. Fails if they include a capability that the target's `sandbox` doesn't allow.
     pub(crate) fn restore(
         &self,
         sandbox: &RestoreSecurityContext,
@@ -118,10 +120,13 @@ impl Credentials {
             self.effective | self.permitted | self.inheritable | self.bounding | self.ambient;
         require(requested & !sandbox.capabilities == 0, Error::Invalid("set of capabilities"))?;
 
+        // Change the IDs first, which needs capabilities. The thread keeps those, because it runs
+        // with `SECBIT_NO_SETUID_FIXUP`.
         self.restore_ids(script);
 
-        // An ambient capability must be inheritable first. `CAP_SETPCAP` stays until the last call,
-        // because changing the bounding set and the secure bits needs it.
+        // Set the inheritable set now, because only an inheritable capability can be made ambient.
+        // Keep `CAP_SETPCAP` until the final `set_capabilities`, because changing the bounding set
+        // and the secure bits needs it.
         if self.inheritable != 0 {
             let effective = CAP_SETPCAP;
             let permitted = self.permitted | CAP_SETPCAP;

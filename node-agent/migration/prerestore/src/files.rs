@@ -1,6 +1,11 @@
 //! Descriptors, and the open file descriptions that they refer to (open(2)).
 //!
-//! The first process that has a file creates it, and the others take it from there.
+//! Each open file is created in its *home*, the first process that has it, and the other processes
+//! take it from there. A new descriptor is either *installed* at the numbers that the task has for
+//! the file, or *parked* at a number that the task doesn't use.
+//!
+//! The *copy* is the container that is being built on the migration's target. Restoring makes no
+//! system calls itself: `call!` appends each to a [`Script`], which the copy runs later.
 
 mod epoll;
 mod events;
@@ -161,7 +166,8 @@ impl Files {
         now: Clocks,
         script: &mut Script,
     ) -> Result<Script> {
-        // Park what init already holds, at descriptors that the task doesn't use.
+        // Init already holds the standard streams and the unnamed files. Move them to descriptors
+        // that the task doesn't use, so that they aren't in the way of the task's own.
         let held_by_init = STREAM_FDS.iter().chain(unnamed_fds.values()).copied();
         let mut tables = Tables::new(&self.tables, self.open.len(), held_by_init, script)?;
         tables.script.switch_to(INIT);
@@ -171,6 +177,7 @@ impl Files {
         // Create each file in its home, the first process that has it. Then pass it to the others.
         self.create_pipes(&streams, &mut tables)?;
         let mut files: Vec<_> = self.open.iter().enumerate().collect();
+        // Sockets depend on the order: a connection needs its listener, for example.
         files.sort_by_key(|(_, file)| file.stage());
         for (id, file) in files {
             // Pipes exist already, and so does a Unix socket that was created with its peer.
@@ -241,8 +248,10 @@ impl Files {
         let fd = match &file.object {
             Object::Named(named) => tables.open(|fd, script| named.open(flags, fd, script))?,
             Object::Unnamed { inode, .. } => tables.reopen(held_by_init(inode)?, flags),
+            // A memfd isn't reopened, because another writable description would prevent an exec of
+            // the file.
             Object::Memfd(inode) => tables.duplicate(held_by_init(inode)?),
-            // `create_pipes` has created all valid ones.
+            // `create_pipes` has created every valid pipe, so none should be left.
             Object::Pipe { .. } => return Err(Error::Invalid("pipe")),
             Object::Event(event) => tables.open(|fd, script| event.create(fd, now, script))?,
             Object::Inotify(_) => tables.open(Inotify::create)?,

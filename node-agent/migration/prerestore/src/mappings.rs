@@ -1,7 +1,10 @@
 //! Memory mappings (mmap(2)).
 //!
-//! Most are part of the layout. A *late* one has a file that is complete only in the freeze, such
-//! as one in a volume. It is part of the state, together with its private pages.
+//! The *copy* is the container that the target builds, by running a [`Script`] of system calls in
+//! it. Most mappings are *early*: they are part of the *layout*, which the copy follows while the
+//! task still runs. A *late* mapping has a file that is complete only in the freeze, such as one in
+//! a volume. It is part of the *state*, which is sent once, during the freeze, together with the
+//! mapping's private pages.
 
 mod diff;
 
@@ -154,7 +157,8 @@ impl Listing {
 
         // `vma.path` is the address of the mapped file's dentry, or zero for anonymous memory.
         let backing = if vma.path != 0 {
-            // A mapping doesn't show its file's mount.
+            // The resolver caches files by mount and dentry. A mapping doesn't show its file's
+            // mount, so zero stands in for it.
             let mount_and_dentry = [0, vma.path];
             let linked = resolver.resolve(mount_and_dentry, || map_files_path(pid, span))?;
             if matches!(linked, Linked::AioRing) {
@@ -168,8 +172,9 @@ impl Listing {
             Backing::Anonymous
         };
 
-        // These flags mean that a seal has forbidden writes to the mapping. The copy couldn't
-        // reproduce that, because it gets its seals after its mappings.
+        // `SHARED_WRITABLE` without `MAY_WRITE` means that a seal (memfd_create(2)) has forbidden
+        // writes to the mapping. The copy couldn't reproduce that, because it gets its seals after
+        // its mappings.
         require(vma.flags & (SHARED_WRITABLE | MAY_WRITE) != SHARED_WRITABLE, unsupported(&vma))?;
 
         self.may_have_guards |= vma.flags & MAY_HAVE_GUARDS != 0;
@@ -256,7 +261,8 @@ impl Mapping {
         let Self { span, flags, offset, .. } = *self;
         let protection = flags & PROTECTION;
         let is_shared_writable = flags & SHARED_WRITABLE != 0;
-        // Maps `SCRATCH_FD`, which the kernel ignores with `MAP_ANONYMOUS`.
+        // Appends an mmap(2) of `SCRATCH_FD`, the descriptor at which the arms below open the
+        // backing file. With `MAP_ANONYMOUS`, the kernel ignores the descriptor.
         let mmap = |extra_flags: i32, script: &mut Script| {
             let kind = self.mmap_flags() | extra_flags;
             call!(script, mmap(span.start, span.bytes(), protection, kind, SCRATCH_FD, offset))
@@ -267,7 +273,8 @@ impl Mapping {
             Backing::Anonymous => mmap(libc::MAP_ANONYMOUS, script),
             Backing::Droppable => {
                 mmap(libc::MAP_ANONYMOUS, script);
-                // Replace the ordinary mapping. Before Linux 6.11 this fails, and that one stays.
+                // Try to replace the ordinary mapping with a droppable one. Kernels before Linux
+                // 6.11 refuse that with `EINVAL`, and then the ordinary mapping stays.
                 let kind = MAP_DROPPABLE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
                 call!(script, mmap(span.start, span.bytes(), protection, kind, -1, 0))
                     .tolerating(libc::EINVAL);
@@ -279,12 +286,14 @@ impl Mapping {
                 call!(script, close(SCRATCH_FD));
             }
             Backing::SharedMemory { inode } | Backing::Deleted { inode } => {
+                // The file has no name, so it is reached through the descriptor at which the copy's
+                // init holds it open.
                 let fd = *shared.get(inode).ok_or(Error::Invalid("shared mapping"))?;
                 if is_shared_writable {
                     script.borrow_from_init(fd);
                 } else {
-                    // With init's writable description, mprotect(2) could make the mapping
-                    // writable.
+                    // Reopen the file read-only. With init's writable description, mprotect(2)
+                    // could later make the mapping writable.
                     script.reopen(INIT, fd, libc::O_RDONLY).returning(SCRATCH_FD);
                 }
                 mmap(libc::MAP_FILE, script);
@@ -387,6 +396,8 @@ impl LateMemory {
     /// Creates the late mappings with their pages. Then applies guard pages, madvise(2) and
     /// mlock(2) to all mappings, including those of the layout.
     pub(crate) fn restore(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
+        // The source is untrusted, so check that its address ranges are whole pages where a task
+        // may have memory.
         validate(self.mappings.iter().map(|mapping| mapping.span))?;
         validate(self.guards.iter().copied())?;
         validate(self.advice.iter().map(|(span, _)| *span))?;

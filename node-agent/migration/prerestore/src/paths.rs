@@ -1,4 +1,5 @@
-//! Files that are found again by their path.
+//! Identifies the files that a process on the source has open or mapped, so that its *copy* on the
+//! target can open them by path, or create them again if they have no name.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{CStr, CString, OsStr};
@@ -141,6 +142,8 @@ impl Resolver {
             return Ok(Linked::Other(path));
         }
 
+        // If the file system keeps its inode numbers in a migration, record the number, which the
+        // file must then have on the target too.
         let keeps_inode_numbers = self.spec.container.stable_devices.contains(&metadata.dev());
         Ok(Linked::Named(Arc::new(NamedFile {
             path: CString::new(path.as_os_str().as_bytes())?,
@@ -157,6 +160,8 @@ impl Resolver {
         name: &[u8],
         metadata: Metadata,
     ) -> io::Result<Option<Linked>> {
+        // System V segments, memfds and anonymous shared memory are all on the kernel's internal
+        // tmpfs. A segment's inode number there is its ID.
         if is_shared_memory(metadata.dev()) {
             if name.starts_with(b"/SYSV") {
                 let id = metadata.ino().try_into().map_err(io::Error::other)?;
@@ -168,11 +173,15 @@ impl Resolver {
             return Ok(Some(Linked::Unnamed(Arc::new(file))));
         }
 
-        // A real file that was called `/[aio]` would be on the root's file system.
+        // The kernel names the ring of an AIO context `/[aio]`. A deleted file could have had that
+        // name too, but would be on the file system of the container's root.
         if name == b"/[aio]" && !self.is_on_device(Path::new("/"), &metadata)? {
             return Ok(Some(Linked::AioRing));
         }
 
+        // A deleted regular file can be created again in its former directory, if that directory
+        // exists on the file's device. This excludes the kernel's own files, such as huge pages,
+        // whose names only look like paths.
         let former_path = Path::new(OsStr::from_bytes(name));
         if metadata.is_file()
             && metadata.nlink() == 0

@@ -1,4 +1,8 @@
-//! What the threads of a process share, besides memory and open files; and zombies.
+//! Reads and restores what the threads of a process share, besides memory and open files. Also
+//! handles zombies.
+//!
+//! The *copy* is the container that the migration's target builds. A [`Script`] is a list of system
+//! calls that the copy's threads run.
 
 use std::ffi::CString;
 use std::sync::Arc;
@@ -102,6 +106,8 @@ impl Settings {
         let (soft_and_hard_limits, _) = limit_words.as_chunks::<2>();
 
         let program = Program::read(process, resolver)?;
+        // The resolver follows a `/proc` link to its file, and caches the result by the kernel's
+        // mount and dentry pointers. `named` fails unless the file can be opened by a path.
         let root_key = [fs.get("root.mnt")?, fs.get("root.dentry")?];
         let root = resolver.resolve(root_key, || process.proc_path("root"))?.named()?;
         let cwd_key = [fs.get("pwd.mnt")?, fs.get("pwd.dentry")?];
@@ -118,7 +124,8 @@ impl Settings {
             handlers: Handlers::read(process)?,
             timer: IntervalTimer::read(process)?,
             posix_timers: PosixTimers::read(process)?,
-            // This reads the struct again, after the timers, so that no expiry is missed.
+            // `signal_struct` is a snapshot from before the timers were read. Take a new one, or
+            // the signal of a timer that has expired in between would be lost.
             pending: Pending::read(
                 &process.task().follow("signal", "signal_struct")?,
                 "shared_pending",
@@ -168,7 +175,8 @@ impl Settings {
 
         for (resource, (wanted, current)) in self.limits.iter().zip(current_limits).enumerate() {
             if wanted != current {
-                // The source can't raise a limit above the target's hard limit.
+                // Cap both the soft and the hard limit at the target's hard limit, so that the
+                // source can't obtain more than this node allows.
                 let [_, hard_limit] = *current;
                 call!(script, setrlimit(resource, wanted.map(|limit| limit.min(hard_limit))));
             }
@@ -194,10 +202,12 @@ impl Program {
             *address = mm.get(name)?;
         }
 
-        // `def_flags` is set by mlockall(2) with `MCL_FUTURE`.
+        // mlockall(2) with `MCL_FUTURE` sets `def_flags`, and isn't supported.
         require(!mm.is_set("def_flags")?, Unsupported::AddressSpace)?;
 
         let flags: u64 = mm.get("flags")?;
+        // The resolver caches the target of a `/proc` link by the kernel's mount and dentry
+        // pointers.
         let exe_key = [file.get("f_path.mnt")?, file.get("f_path.dentry")?];
         let executable = resolver.resolve(exe_key, || process.proc_path("exe"))?.named()?;
 
@@ -206,7 +216,7 @@ impl Program {
             landmarks,
             auxiliary_vector: auxiliary_vector(&mm)?,
             barriers: mm.get("membarrier_state")?,
-            // The filter is the nine bits above the two of the dumpable mode.
+            // The lowest two bits of `flags` are the dumpable mode. The next nine are the filter.
             coredump_filter: flags >> 2 & 0x1ff,
             disables_huge_pages: flags & HUGE_PAGES_DISABLED != 0,
             is_dumpable: is_dumpable(task, flags)?,
@@ -277,8 +287,8 @@ impl Zombie {
         } else {
             task.get("exit_code")?
         };
-        // The copy will kill itself with the same signal, so only common ones that dump no core are
-        // accepted. Zero is a normal exit.
+        // To become a zombie with this status, the process in the copy kills itself with the same
+        // signal. So accept only common signals that dump no core. Zero is a normal exit.
         let signal = libc::WTERMSIG(status);
         let can_replay_exit =
             [0, libc::SIGHUP, libc::SIGINT, libc::SIGKILL, libc::SIGPIPE, libc::SIGTERM]

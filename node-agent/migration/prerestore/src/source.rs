@@ -1,4 +1,6 @@
-//! The source's side: scans a task's containers, and sends what their copies lack.
+//! The source node's side of a pre-restore: scans a task's containers in rounds, and sends what
+//! their *copies*, which the target node is building, still lack. Each container has a `Follower`,
+//! which tracks what the target has of it.
 
 mod check;
 mod describe;
@@ -161,8 +163,9 @@ impl Source {
         self.containers.values().map(|one| one.shared.compare_time).sum()
     }
 
-    /// Sends one round: selects each container on the target in turn, and calls `send` for it. The
-    /// first round starts with `Update::Begin`.
+    /// Sends one round by calling `send` for each container. `Update::Select` first tells the
+    /// target which container the following updates are for. The first round starts with
+    /// `Update::Begin`, which describes this node's platform and each container's clocks.
     fn send_each(
         &mut self,
         sink: &mut dyn Sink,

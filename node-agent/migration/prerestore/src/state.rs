@@ -1,4 +1,9 @@
 //! All that is read only from the frozen container, and the order in which it is restored.
+//!
+//! Before the freeze, the target has built a *copy* of the container that has only its *layout*:
+//! processes, threads, mappings and pages. The *state* is the rest, such as open files, credentials
+//! and registers. The functions here restore nothing themselves. They append system calls to a
+//! *script*, which the copy's threads run later; `switch_to` selects the thread that makes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -98,7 +103,8 @@ impl State {
 
     /// Plans the two scripts that complete the copy. The first creates all objects. The second
     /// activates the files, drops the privileges and sets the registers. It lets connections send,
-    /// so it may run only after the first script of every container.
+    /// so it may run only after the first script of every container. `tree` has the copy's
+    /// processes, and `shared` the descriptors at which its init holds files without a name.
     pub(crate) fn plan(
         &self,
         tree: &Tree<'_>,
@@ -115,6 +121,7 @@ impl State {
         self.restore_zombies_and_groups(tree.clone(), &mut creation);
         self.restore_memory(&held_by_init, baseline, &mut creation)?;
 
+        // Restoring the files adds to both scripts: it extends `creation`, and starts `activation`.
         let mut activation = self.files.restore(&held_by_init, now, &mut creation)?;
         activation.push(Step::Barrier);
         for (&id, process) in &self.processes {
@@ -130,11 +137,13 @@ impl State {
     }
 
     /// Checks that the state describes exactly the processes and threads that the copy has in
-    /// `tree`. A thread that the source left out would keep all capabilities.
+    /// `tree`. The copy's threads start with all capabilities, and only those in the state drop
+    /// them. So a thread that a hostile source left out would keep them.
     fn ensure_describes_exactly(&self, tree: &Tree<'_>) -> Result<()> {
         let zombies: BTreeSet<_> = self.zombies.iter().map(|zombie| zombie.id).collect();
-        // A zombie that leads a session is in the tree already. Its exit ends only its main thread,
-        // so one with further threads counts as living, and fails one of the checks below.
+        // The tree may also have zombies, namely those that lead a session. They needn't be in
+        // `self.processes`, because the script makes them exit. But that exit ends only the main
+        // thread, so a zombie with further threads counts as living, and fails a check below.
         let will_exit = |id: &Id| zombies.contains(id) && tree[id].threads.is_empty();
         let living = tree.keys().filter(|id| !will_exit(id));
         require(self.processes.keys().eq(living), Error::Invalid("set of processes"))?;
@@ -220,11 +229,12 @@ impl State {
         }
         script.push(Step::Barrier);
 
-        // A System V segment that is marked for removal lasts only while it is mapped.
+        // Mark System V segments for removal only now that they are mapped. The kernel would
+        // destroy a marked segment that no process has mapped.
         for segment in &self.segments {
             segment.restore_lock_and_removal(script);
         }
-        // Seals come after the mappings, which they could forbid.
+        // Restore the seals of shared memory only now, because a seal could forbid the mappings.
         for memory in &self.shared_memory {
             memory.restore(shared, script)?;
         }

@@ -46,10 +46,12 @@ impl Unclaimed {
         let table_bytes = tables.len() / 3;
         let has_objects = |table: usize| !tables[table * table_bytes..].starts_with(&[0; 4]);
         let has_semaphores = has_objects(0);
-        let has_queues = has_objects(1);
+        let has_system_v_queues = has_objects(1);
         let has_segments = has_objects(2);
+
+        // `mq_queues_count` counts POSIX message queues, which aren't in `ids`.
         require(
-            !has_semaphores && !has_queues && !namespace.is_set("mq_queues_count")?,
+            !has_semaphores && !has_system_v_queues && !namespace.is_set("mq_queues_count")?,
             Unsupported::Ipc,
         )?;
 
@@ -110,8 +112,9 @@ impl Segment {
             .iter()
             .filter(|(_, mapping)| mapping.backing == Backing::SystemV { id })
             .collect();
-        // The copy attaches segments with shmat(2), which can't map a part, and fills them at the
-        // scratch addresses.
+        // The target attaches a segment with shmat(2), which can't map only a part of it, so every
+        // mapping must cover the whole segment. The target fills the segment in the `SCRATCH`
+        // address range, so it must also fit there.
         let is_whole = |mapping: &Mapping| {
             mapping.offset == 0 && mapping.span.bytes() == size.next_multiple_of(PAGE_BYTES)
         };
@@ -119,7 +122,7 @@ impl Segment {
             size <= SCRATCH.bytes() && attachments.iter().all(|(_, mapping)| is_whole(mapping)),
             Unsupported::Ipc,
         )?;
-        // The content is read through any one of the attachments.
+        // The content is read through any one of the attachments, so there must be one.
         let (pid, mapping) = attachments.first().ok_or(Unsupported::Ipc)?;
 
         Ok(Self {

@@ -1,4 +1,7 @@
-//! The target's side: applies updates to the copy. It trusts none of them.
+//! The target's side of a pre-restore: applies the source's updates, and trusts none of them.
+//!
+//! The *copy* is the container that the migration's target builds. A [`Script`] is a list of system
+//! calls that the copy's threads run.
 
 mod batch;
 mod dry_run;
@@ -150,8 +153,11 @@ impl Target {
 }
 
 impl ContainerCopy {
-    /// Takes over a blank init: stops it, clears what it has inherited, and puts it into the
-    /// sandbox. All other processes of the copy descend from it.
+    /// Takes over a blank init, a waiting process in the container's namespaces: stops it, clears
+    /// what it has inherited, and restricts it to the container's privileges (`sandbox`). All other
+    /// processes of the copy descend from it.
+    ///
+    /// `replaces_vdso` is set unless the source has the same vDSO as this node.
     fn new(blank: BlankInit, clock_offsets: Clocks, replaces_vdso: bool) -> Result<Self> {
         let init = blank.pid;
         let sandbox = blank.sandbox.clone();
@@ -161,8 +167,10 @@ impl ContainerCopy {
         let mut script = Script::default();
         script.switch_to(INIT);
         let vdso = unmap_all_but_vdso(init, &mut script)?;
+        // Scripts use descriptor 0 for the files that they open, so move stdin out of the way.
         files::set_streams_aside(&mut script);
         signals::reset_handlers(&mut script);
+        // Enter a new time namespace with these offsets.
         clock_offsets.enter(&mut script);
         credentials::confine(&sandbox, last_capability()?, &mut script);
         call!(script, setrlimit(OPEN_FILES, limits[OPEN_FILES]));
@@ -170,6 +178,7 @@ impl ContainerCopy {
         call!(script, prctl(libc::PR_SET_THP_DISABLE, 1));
         tracer.run(&script)?;
 
+        // The baseline is what this node, and not the source, has given the copy.
         let replacement = if replaces_vdso { Some(Replacement::new(init, &vdso)?) } else { None };
         let (dev, _) = DevLinks::read(init)?;
         let baseline = Baseline { sandbox, limits, dev, vdso: replacement };

@@ -1,4 +1,7 @@
-//! What each thread has for itself.
+//! Reads and restores per-thread state, such as the name, credentials and scheduling settings.
+//!
+//! The *copy* is the container that the target builds. Restoring runs nothing at once: `call!`
+//! appends a system call to a [`Script`], which the copy's threads run later.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -58,16 +61,19 @@ impl ThreadState {
     /// Reads a thread's own state. Fails if it has settings that the copy's threads can't get.
     pub(crate) fn read(thread: &Thread, process: &Process, spec: &SourceSpec) -> Result<Self> {
         let task = &thread.task;
-        // The copy's threads share these with their main thread.
+        // The copy's threads always share their descriptor table, working directory and namespaces
+        // with their main thread. So refuse a thread whose `task_struct` points to its own.
         for member in ["files", "fs", "nsproxy"] {
             require(task.bytes(member)? == process.task().bytes(member)?, Unsupported::CloneFlags)?;
         }
 
         let flags: u64 = task.get("atomic_flags")?;
+        // The copy doesn't get the settings of `PR_SET_SPECULATION_CTRL`.
         require(flags & SPECULATION_CONTROLS == 0, Unsupported::Scheduling)?;
         let personality = task.get("personality")?;
         require(personality & !PERSONALITIES == 0, Unsupported::Sandbox)?;
-        // Outside a login session, `loginuid` is -1, which is no user of the container.
+        // Refuse a thread in a login session. Outside of one, `loginuid` is -1, which maps to no
+        // user of the container, so reading it fails.
         let is_logged_in =
             task.has("loginuid") && spec.read_id_in_container(task, "loginuid").is_ok();
         require(!is_logged_in, Unsupported::Login)?;
@@ -75,7 +81,8 @@ impl ThreadState {
         Ok(Self {
             id: thread.id,
             name: name(task)?,
-            // While a running thread reads a file, overlayfs replaces `cred` with its mounter's.
+            // Read `real_cred` and not `cred`: while a running thread reads a file, overlayfs
+            // replaces `cred` with its mounter's credentials.
             credentials: Credentials::read(&task.follow("real_cred", "cred")?, spec)?,
             no_new_privileges: flags & NO_NEW_PRIVILEGES != 0,
             personality,
@@ -146,6 +153,7 @@ impl Scheduling {
         })
     }
 
+    /// Appends the system calls that give the script's current thread these scheduling settings.
     fn restore(&self, script: &mut Script) -> Result<()> {
         const IOPRIO_WHO_PROCESS: i32 = 1;
         /// As a thread ID, zero stands for the caller.
@@ -159,6 +167,7 @@ impl Scheduling {
         call!(script, setpriority(libc::PRIO_PROCESS, THIS_THREAD, self.nice));
         call!(script, prctl(libc::PR_SET_TIMERSLACK, self.timer_slack_ns));
         if self.policy != libc::SCHED_OTHER {
+            // The array is a `sched_param`. Its priority is zero for all of `POLICIES`.
             call!(script, sched_setscheduler(THIS_THREAD, self.policy, [0_u32]));
         }
         if let Some(priority) = self.io_priority {
@@ -166,6 +175,7 @@ impl Scheduling {
         }
         if let Some(mask) = &self.affinity {
             call!(script, sched_setaffinity(THIS_THREAD, mask.len(), &mask[..]));
+            // The kernel silently ignores the CPUs that this node lacks, so check the result.
             script.push(Step::ExpectAffinity(mask.to_vec()));
         }
         Ok(())

@@ -1,4 +1,8 @@
 //! The process tree: which processes and threads exist, and in which sessions.
+//!
+//! The target rebuilds the tree with forks. The functions here make no system calls themselves:
+//! they append them to a [`Script`], which the new processes run later. Each call is made by the
+//! script's *current thread*, which `switch_to` selects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,22 +112,26 @@ pub(crate) fn creation_order(tree: &Tree<'_>) -> Vec<Id> {
     order
 }
 
-/// Returns, for each process, the children that a fork can put into their sessions. Session leaders
-/// come first.
+/// Maps each process to those of its children that a fork can recreate in the right session.
+/// Session leaders come first, so that a session exists before its other members are created.
 fn recreatable_children(tree: &Tree<'_>) -> BTreeMap<Id, Vec<Id>> {
-    // Session zero lies outside the container. Session leaders are sorted first.
+    // Leave out processes whose session (zero) lies outside the container, or whose parent is
+    // missing. In the sort, `false` comes first, which is the key of a session leader.
     let mut candidates: Vec<_> =
         tree.iter().filter(|(_, node)| node.session != 0 && node.has_parent_in(tree)).collect();
     candidates.sort_by_key(|(id, node)| node.session != **id);
 
-    // A process can only inherit its session: from its parent, or from a sibling that forks it with
-    // `CLONE_PARENT`. That sibling is the session's founder, which is its leader or, if that has
-    // exited, its first member. `founders` is indexed by session ID.
+    // A process can't join a session, only inherit it: from its parent, or from a sibling that
+    // forks it with `CLONE_PARENT`. That sibling is the session's *founder*: its leader or, if the
+    // leader has exited, its first member. A session's ID is its leader's ID, so a clone of the
+    // tree already maps each session with a live leader to its founder.
     let mut founders = tree.clone();
     let mut children = BTreeMap::<Id, Vec<Id>>::new();
     for (&id, node) in candidates {
         if !node.inherits_session(tree) {
             let founder = founders.entry(node.session).or_insert(node);
+            // The founder can fork only processes that have its own parent and session. A session
+            // leader is its own founder, and so always passes.
             if !founder.has_place_of(node) {
                 continue;
             }

@@ -1,5 +1,6 @@
-//! Small files without a name: deleted files, and memfds that aren't mapped. Their contents are
-//! part of the state. The copy's init creates them, and holds them like shared memory.
+//! Small files without a name: deleted files, and memfds that aren't mapped. They aren't
+//! pre-copied, but read during the freeze. The init process of the *copy*, the container that the
+//! target builds, creates them and holds them open, as it does for shared memory.
 
 use std::ffi::CString;
 use std::io;
@@ -61,6 +62,7 @@ impl SmallFile {
 
         let mut name = original.name.clone();
         let mut directory = None;
+        // A deleted file is recreated in its directory. A memfd has none.
         if let Some(path) = &original.directory {
             let root = Root::of(spec.container.init)?;
             // The copy creates the file under its old name and deletes it again. If another file
@@ -70,6 +72,7 @@ impl SmallFile {
                     .map_err(io::Error::from)?;
             }
 
+            // Creating the file will change the directory's times, so record them to restore them.
             let times = times_of(&root.metadata(path)?);
             let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)?;
             directory = Some((NamedFile { path, inode: None, is_in_image: false }, times));
@@ -87,7 +90,11 @@ impl SmallFile {
         })
     }
 
-    /// Creates the file as `fd`. If it `is_linkable`, linkat(2) can give it a name.
+    /// Appends to `script` the system calls that create the file as descriptor `fd`. If it
+    /// `is_linkable`, linkat(2) can later give it a name.
+    ///
+    /// Each call that opens something returns [`SCRATCH_FD`], the lowest free descriptor, from
+    /// where `keep_scratch_as` moves it to `fd`.
     pub(crate) fn create(&self, fd: i32, is_linkable: bool, script: &mut Script) -> Result<()> {
         if let Some((directory, times)) = &self.directory {
             require(!self.name.as_bytes().contains(&b'/'), Error::Invalid("file name"))?;

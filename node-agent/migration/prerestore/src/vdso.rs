@@ -1,9 +1,11 @@
-//! The vDSO (vdso(7)), whose functions a process has looked up once and for all.
+//! Migrates the vDSO (vdso(7)). A process looks up the vDSO's functions once and keeps their
+//! addresses, so those addresses must still work on the target.
 //!
-//! On the same kernel, the target moves its vDSO to the original's address. Another kernel's has
-//! its functions elsewhere. So that one goes to an unused address, and a *proxy* takes the
-//! original's place: the old image as ordinary memory, in which each function jumps to the new one.
-//! A later migration changes those jumps, so proxies don't pile up.
+//! If the target runs the same kernel, it moves its vDSO to the original's address. Another
+//! kernel's vDSO has its functions at other offsets. The target then moves its vDSO to an unused
+//! address, and puts a *proxy* in the original's place: the old vDSO's code (its *image*) as
+//! ordinary memory, in which each function jumps to the new vDSO. A later migration changes those
+//! jumps, so proxies don't pile up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -87,7 +89,8 @@ impl Proxy {
             .find(|[key, _]| *key == libc::AT_SYSINFO_EHDR)
             .ok_or(Unsupported::Vdso)?;
 
-        let exists = address != real.start;
+        let is_already_proxy = address != real.start;
+        // The address ranges that a call passes through: any proxies, and then the real vDSO.
         let mut images = follow_proxies(pid, listing, address, &real)?;
         images.push(real);
 
@@ -96,9 +99,11 @@ impl Proxy {
         let is_in_use =
             instruction_pointers.any(|pointer| images.iter().any(|image| image.contains(&pointer)));
         require(starts_at_address && !is_in_use, Unsupported::Vdso)?;
+        // No running signal handler may return into the vDSO either.
         require(handler_returns(&[pid])?.is_empty(), Unsupported::Vdso)?;
 
-        Ok(Self { address, image: read_memory(pid, images.swap_remove(0))?.into(), exists })
+        let image = read_memory(pid, images.swap_remove(0))?;
+        Ok(Self { address, image: image.into(), exists: is_already_proxy })
     }
 
     pub(crate) fn restore(&self, replacement: &Replacement, script: &mut Script) -> Result<()> {
@@ -171,6 +176,7 @@ fn follow_proxies(
     let mut proxies = Vec::new();
     let mut next = address;
     while !real.contains(&next) {
+        // A proxy is anonymous memory, and `early` includes all anonymous mappings.
         let mapping = listing
             .early
             .iter()

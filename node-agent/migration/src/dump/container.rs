@@ -79,7 +79,8 @@ impl ContainerDump {
     /// is the memory that CRIU must leave out. Returns with the container frozen and CRIU waiting
     /// at its `post-dump` hook, so that the caller can still kill or release the container.
     pub(super) fn dump(&mut self, excluded: &ExcludedMemory) -> Result<DumpReport, DumpError> {
-        // `freeze` hasn't got the lock that keeps new processes out.
+        // `freeze` tries to take the lock that keeps `exec` from adding processes to the container.
+        // If it has failed, a process may appear during the dump, so don't start one.
         if self.exec_lock.is_none() {
             return Err(HookRefusal::because(
                 "an exec command is starting in the container; try again",
@@ -89,7 +90,9 @@ impl ContainerDump {
         // Refuse threads that could run their own code while CRIU suspends their seccomp filters.
         escaped::check(&self.spec.freezer)?;
 
-        // These jobs run in the background while CRIU seizes the threads.
+        // Three jobs run in the background while CRIU seizes the threads: the inspection for the
+        // snapshot below, the recording of file locks and cgroups, and the search for signal
+        // handlers that will return into the vDSO, which a target with another vDSO must reject.
         let inspection = EarlyInspection::start(&self.spec);
         let spec = self.spec.clone();
         let manifest_job = BackgroundJob::spawn(move || begin_manifest(&spec));
@@ -97,26 +100,29 @@ impl ContainerDump {
         let handler_search = BackgroundJob::spawn(move || vdso::handler_returns(&pids));
         self.run_until(&CriuEvent::QueryExtFiles)?;
 
-        // The threads are stopped, and CRIU hasn't changed their registers yet.
+        // At this hook the threads are stopped, and CRIU hasn't changed their registers yet. So
+        // this is the last chance to read the registers, and to mark interrupted system calls to be
+        // repeated instead of failing with `EINTR`.
         self.repeat_checks()?;
         let handler_returns = handler_search.join().context("search for signal handlers")?;
         waits::repeat_interrupted(self.criu_pid(), &self.spec.freezer)
             .context("preserve interrupted system calls")?;
 
-        // The snapshot is the state that the target verifies its restore against.
+        // The snapshot is the state that the target verifies its restore against. Part of it is
+        // captured in the background while CRIU dumps, and it is written once CRIU is done.
         let started = Instant::now();
-        let snapshot = inspection.finish(&self.spec).map_err(refused)?;
+        let pending_snapshot = inspection.finish(&self.spec).map_err(refused)?;
         let mut snapshot_time = started.elapsed();
 
         let is_memory_excluded = self.hide_from_criu(excluded)?;
         self.run_until(&CriuEvent::PostDump)?;
 
         let started = Instant::now();
-        snapshot.finish(&self.spec.images).map_err(refused)?;
+        pending_snapshot.finish(&self.spec.images).map_err(refused)?;
         snapshot_time += started.elapsed();
 
-        // CRIU has thawed the cgroup, and holds the threads by ptrace alone. They must stay stopped
-        // even if CRIU is killed.
+        // CRIU has thawed the cgroup, and holds the threads by ptrace alone. Freeze the cgroup
+        // again, so that they stay stopped even if CRIU is killed.
         self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(refused)?;
         let mut manifest = manifest_job.join().map_err(refused)?;
         manifest.handler_returns = handler_returns;

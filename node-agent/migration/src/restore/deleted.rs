@@ -1,5 +1,6 @@
-//! Hands a container's pre-copied deleted files to CRIU, and does for them what CRIU does for those
-//! that it creates.
+//! Hands a container's pre-copied deleted files to CRIU. These are files that a process still has
+//! open or mapped after unlinking them. CRIU doesn't create them, so this module sets their size,
+//! owner, mode and times in its place.
 
 use std::fs::{self, File, FileTimes};
 use std::io;
@@ -19,8 +20,9 @@ use super::{RestoreError, RestoreSpec};
 /// Makes the CRIU images refer to the pre-copied deleted files instead of *ghosts*, which are
 /// CRIU's own copies of such files. The images are validated afterwards.
 ///
-/// Each file arrives in the root of its mount under a temporary name. This replaces that name with
-/// one hard link for each use of the file in the images.
+/// Each file arrives in the root of its mount under a temporary name. This function replaces that
+/// name with one hard link, a *stand-in*, for each use of the file in the images. CRIU removes a
+/// stand-in once it has opened the file, which leaves the file deleted again.
 pub(super) fn hand_over(
     spec: &RestoreSpec,
     received: &[ReceivedMemfd],
@@ -45,9 +47,11 @@ pub(super) fn hand_over(
         let id = [origin.device, origin.inode];
         let file = mount_on_node.join(&name);
 
-        // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits. A
-        // ghost without a size is small, and complete in the images.
+        // A file can have several ghosts: CRIU makes one for each use if the inode number has more
+        // than 32 bits.
         for ghost in ghosts.iter().filter(|ghost| ghost.id == id) {
+            // A ghost without a size is a small file whose content is in the images, so CRIU
+            // restores it without our copy.
             let Some(size) = ghost.size else { continue };
             apply_ghost_attributes(&file, ghost, size, spec)
                 .context("set the size, owner and times of a deleted file")?;

@@ -18,13 +18,15 @@ use super::{RestoreError, RestoreSpec};
 #[derive(Debug, Default)]
 pub(super) struct PendingSeals(Vec<(OwnedFd, SealFlags)>);
 
-/// Patches the validated images, and gives the waiting CRIU a descriptor of each memfd that they
+/// Makes CRIU use the pre-copied `memfds` instead of creating its own: marks them as external in
+/// the validated CRIU images, and gives the waiting CRIU a descriptor of each one that the images
 /// use. Returns those descriptors for the restore request, and the seals to add later.
 pub(super) fn hand_over(
     spec: &RestoreSpec,
     criu_pid: i32,
     memfds: Vec<ReceivedMemfd>,
 ) -> Result<(Vec<InheritFd>, PendingSeals), RestoreError> {
+    // `memfds` also has the container's deleted files, which `deleted.rs` handles.
     let in_memory =
         memfds.into_iter().filter(|memfd| matches!(memfd.origin.kind, MemfdKind::Memory { .. }));
     let (keys, files): (Vec<_>, Vec<_>) = in_memory

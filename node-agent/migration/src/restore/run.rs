@@ -1,4 +1,9 @@
 //! Handles CRIU's notifications during a restore.
+//!
+//! CRIU pauses at each of its *hooks* until the notification is answered. Those with work here are,
+//! in order: `pre-restore`, `setup-namespaces`, `post-setup-namespaces`, `post-restore` (all
+//! processes exist), `pre-resume` (CRIU is about to detach from them) and `post-resume`. The
+//! container is *held*, which means kept from running, until it is thawed at `post-resume`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -96,6 +101,8 @@ impl<'a> RestoreRun<'a> {
             && !self.is_thawed
         {
             self.kill_all();
+            // If CRIU itself was killed, the restored init has become our child, and would wait
+            // forever.
             kill_orphan(&cause, self.init);
             return Err(self.into_error(cause));
         }
@@ -120,9 +127,11 @@ impl<'a> RestoreRun<'a> {
     /// Does Dray's part of one CRIU hook, and calls the caller's `hook`. The time spent is added to
     /// the phase that it belongs to. An error aborts the restore.
     pub(super) fn handle_notification(&mut self, notification: CriuNotification) -> HookResult {
+        // `end_phase` returns the time since its previous call, which here is CRIU's own work.
         let criu_time = self.end_phase();
         self.phases.restore += criu_time;
         self.init = notification.pid.or(self.init);
+        // These two steps each start at one hook and end at a later one, so they see every event.
         self.join_shared_namespaces(&notification.event)
             .map_err(|cause| refusal(&RestoreError::Join(cause)))?;
         self.fix_terminals_and_zombies(&notification.event)?;
@@ -135,11 +144,12 @@ impl<'a> RestoreRun<'a> {
                 result
             }
             CriuEvent::PostRestore => self.post_restore(notification),
-            // Freeze the container before CRIU detaches. CRIU ignores an error at this hook, so a
-            // failure has to kill it.
+            // Freeze the container before CRIU detaches, so that it doesn't run yet. CRIU ignores
+            // an error at this hook, so on failure, kill both the container and CRIU.
             CriuEvent::PreResume => (self.hook)(notification)
                 .and_then(|()| self.freeze())
                 .inspect_err(|_| self.kill_with_criu()),
+            // The container may run only once it has been verified and the caller's hook agrees.
             CriuEvent::PostResume => {
                 let result = self.verify().and_then(|()| (self.hook)(notification));
                 let held_time = self.end_phase();

@@ -66,6 +66,8 @@ impl Runtime {
             .context("start a thread")??;
 
         create_dir(&bundle.writable_dir, 0o700)?;
+        // Make this bundle's directory look as if the mounts had been created here: with a hard
+        // link to the writable layer's disk image, and each mount at its usual place.
         let image = original.writable_layer().image();
         link_across_mounts(&image, &bundle.writable_layer().image())
             .path_context("link", &image)?;
@@ -73,6 +75,8 @@ impl Runtime {
             attach(mount, &dir).path_context("mount", &dir)?;
         }
 
+        // The shim has its own mount namespace, so it must be sent the mounts. The permit is the
+        // file that is locked to keep the original's node from taking the mounts back.
         self.send_filesystems(
             bundle,
             &ShimRequest::Stage { permit: Some(Handover::permit(writable_dir)) },

@@ -80,8 +80,8 @@ struct Launcher<'a> {
 /// Starts the command in the container, and tells the caller so over `control`. `pipes` are the
 /// command's ends of its stdio, or empty if it uses a terminal.
 fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<RunningCommand, Refusal> {
-    // The child inherits this flag. Until it execs, it runs in the container with a copy of the
-    // helper's host memory.
+    // Until the child execs, it runs in the container with a copy of the helper's host memory. It
+    // inherits this flag, which keeps the container's processes from reading that memory.
     set_dumpable(false).context("make the exec helper non-dumpable")?;
     let mut bundle = read_bundle(&job.instance_dir).ok_or_else(not_running)?;
     adopt_oom_score(&bundle);
@@ -95,10 +95,14 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
         return Err(frozen());
     }
 
-    // CRIU thaws the cgroup during a dump, so the check above doesn't cover that. This lock does.
+    // CRIU thaws the cgroup during a dump, so the check above misses a dump in progress. The exec
+    // lock can't be taken during a dump, and keeps one from starting until this function returns.
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
     let _exec_lock =
         freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
+
+    // The command joins init's cgroup, which may be below the container's: a cgroup that has
+    // enabled controllers for its children can't take processes itself.
     let joiner = bundle
         .cgroup
         .subgroup_of(init.pid())
@@ -264,6 +268,7 @@ fn supervise(command: &RunningCommand, control: &Channel) -> Option<HelperEvent>
                 // invalid.
                 let _gone = send_signal(command.fd.as_fd(), signal);
             }
+            // The caller has disconnected, or has broken the protocol with a second command.
             Ok(Some(HelperRequest::Run { .. }) | None) | Err(_) => {
                 kill(command);
                 return None;

@@ -44,7 +44,8 @@ pub(super) fn assemble(
         apply_mount_step(root, step, &mut mounts)?;
     }
 
-    // A blank init must change no file, because its files come from the migration's source.
+    // Write the seed files, such as `/etc/hosts`, only for a container that runs its command. The
+    // other program, a blank init, waits for a migration, whose source sends all the files.
     if program == InitProgram::Command {
         for file in bundle.files.iter() {
             write_seed(root, file)?;
@@ -67,8 +68,8 @@ pub(super) fn assemble(
     Ok(masked)
 }
 
-/// Creates or attaches one of the container's mounts under `root`. `mounts` yields the remaining
-/// detached mounts.
+/// Creates or attaches one of the container's mounts under `root`. `mounts` yields one detached
+/// mount for each remaining `Attach` step, in the order of the steps.
 fn apply_mount_step<'a>(
     root: BorrowedFd<'_>,
     step: &MountStep,

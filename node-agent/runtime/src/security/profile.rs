@@ -149,7 +149,9 @@ pub fn default_seccomp() -> LinuxSeccomp {
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
-        // The next rules restrict these three, because the strictest matching rule applies.
+        // Allow these three syscalls in general. `reject_unmigratable_options` adds rules that
+        // reject some of their options. Those take precedence, because the strictest matching rule
+        // applies.
         allow(vec!["arch_prctl".into(), "fcntl".into(), "prctl".into()], Vec::new()),
     ];
     syscalls.extend(reject_unmigratable_options());
@@ -201,22 +203,24 @@ fn reject_unmigratable_options() -> Vec<LinuxSyscall> {
     use LinuxSeccompOperator::{ScmpCmpEq, ScmpCmpGt, ScmpCmpNe};
 
     // Turning transparent huge pages off or on is allowed, but not with further flags.
-    let huge_page_mode = vec![
+    let huge_pages_with_flags = vec![
         compare_arg(0, ScmpCmpEq, libc::PR_SET_THP_DISABLE.unsigned_abs()),
         compare_arg(2, ScmpCmpNe, 0),
     ];
-    // The arguments of setsockopt(2) start with the socket, the level and the option.
-    let new_socket_option = vec![
+    // Socket options after `LAST_SOCKET_OPTION` can't be read back, so a migration couldn't copy
+    // them. The arguments of setsockopt(2) start with the socket, the level and the option.
+    let unreadable_socket_option = vec![
         compare_arg(1, ScmpCmpEq, libc::SOL_SOCKET.unsigned_abs()),
         compare_arg(2, ScmpCmpGt, LAST_SOCKET_OPTION),
     ];
 
     let mut rules = vec![
-        // The option is argument 0 of prctl(2), and the command is argument 1 of fcntl(2).
+        // Reject each prctl(2) option (argument 0) and fcntl(2) command (argument 1) that isn't on
+        // the lists of those that migration accounts for.
         fail(libc::EINVAL, vec!["prctl".into()], none_of(0, &PRCTL_OPTIONS)),
-        fail(libc::EINVAL, vec!["prctl".into()], huge_page_mode),
+        fail(libc::EINVAL, vec!["prctl".into()], huge_pages_with_flags),
         fail(libc::EINVAL, vec!["fcntl".into()], none_of(1, &FCNTL_COMMANDS)),
-        fail(libc::ENOPROTOOPT, vec!["setsockopt".into()], new_socket_option),
+        fail(libc::ENOPROTOOPT, vec!["setsockopt".into()], unreadable_socket_option),
     ];
 
     for option in BLOCKED_ARCH_OPTIONS {

@@ -115,15 +115,20 @@ fn set_up_init(
         Some(_) => Some(open_user_namespace(pid)?),
         None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
     };
-    // A blank init gets no volumes yet, because their data is still arriving.
+    // A blank init, from which an incoming migration builds the container's processes, gets no
+    // volumes yet, because their data is still arriving.
     let is_wanted = |plan: &MountPlan| program == InitProgram::Command || !plan.is_volume();
     let rootfs =
         rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd), is_wanted).map_err(refused)?;
     let mut externals = externals(&rootfs.submounts.steps);
 
+    // Send init the mounts to assemble: the root, an empty directory with which it hides masked
+    // directories, and the mounts below the root.
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
     fds.extend(rootfs.submounts.mounts.iter().map(AsFd::as_fd));
     let sent = channel.send_with(&InitCommand::Assemble { steps: rootfs.submounts.steps }, &fds);
+    // The send fails if init has exited. `await_ready` checks `sent` only after reading init's
+    // report, which then has the more useful error.
     let (masked, terminal) = await_ready(channel, sent)?;
     externals.extend(masked);
     Ok((externals, terminal))

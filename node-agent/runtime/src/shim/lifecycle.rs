@@ -22,16 +22,19 @@ const EXIT_SYNC_DELAY: Duration = Duration::from_millis(20);
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Shim {
-    /// Reaps the container's init process and records its exit. Init's PID namespace is empty by
-    /// now, so no more output follows.
+    /// Reaps the container's init process, and records the container's exit once its other
+    /// processes are gone too. The kernel has killed those already if init had a PID namespace of
+    /// its own.
     pub(super) fn on_init_exit(&mut self) {
         let Some(init) = self.init.take() else { return };
+        // The gate held init back from executing its command, and has no use without init.
         self.gate = None;
         let status = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED).ok().flatten();
 
         if self.state.phase == ContainerPhase::Prepared {
-            // This was the blank init of a pre-restore that has failed. The container hasn't
-            // exited, because CRIU may still restore it.
+            // In this phase, init was only the empty process from which a pre-restore (building a
+            // migrating container's processes ahead of the freeze) starts. The pre-restore has
+            // failed, but CRIU may still restore the container, so no exit is recorded.
             self.state.init = None;
             return;
         }
@@ -45,7 +48,8 @@ impl Shim {
         }
 
         let code_and_signal = status.as_ref().map_or((UNKNOWN_EXIT_CODE, None), exit_of);
-        // If a failed pager is why the container was killed, the exit says so.
+        // If the container was killed because its pager, which loads its memory after a restore,
+        // has failed, record that failure as the reason.
         let pager_error = self.paging.take_error();
         self.record_exit(code_and_signal, pager_error);
     }
@@ -72,10 +76,12 @@ impl Shim {
         }
 
         let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
+        // If the container was OOM-killed below its own limit, the node has run out of memory.
         let node_oom =
             oom && self.bundle.cgroup.has_reached_memory_limit().is_ok_and(|reached| !reached);
         let exit = ContainerExit { code, signal, oom, node_oom, finished_at_ms: unix_ms(), error };
         self.state.phase = ContainerPhase::Exited;
+        // Any restore is over: CRIU no longer waits at a hook, and no more pages are loaded.
         self.state.held = None;
         self.state.loading_pages = false;
         self.state.exit = Some(exit.clone());
@@ -124,13 +130,15 @@ impl Shim {
             ContainerPhase::Empty | ContainerPhase::Prepared | ContainerPhase::Exited => {
                 return Ok(());
             }
-            // No process has run yet, and none will, because the CRIU hook will be rejected.
+            // There is nothing to freeze: the restored processes haven't run yet, and the shim
+            // refuses to let CRIU continue the restore once `fenced` is set below.
             ContainerPhase::Restoring => Ok(()),
             ContainerPhase::Created | ContainerPhase::Running => self.bundle.cgroup.freeze(),
         };
 
-        // Mark as fenced even after a timeout: the freeze completes once the disk responds, and the
-        // next lease must undo it.
+        // Mark the container as fenced even if the freeze has timed out. A freeze that waits for
+        // disk I/O still completes later, and a renewed lease thaws only a container with this
+        // mark.
         if !self.state.fenced {
             self.set_link_up(false);
             self.state.fenced = true;

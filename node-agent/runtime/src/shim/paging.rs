@@ -124,8 +124,8 @@ impl Shim {
             Some(PagerReport::Ready) => self.paging.ready = true,
             Some(PagerReport::Filled { pages, faults, ms }) => {
                 self.paging.pager = None;
-                // The pager also finishes when the container exits, which has already been
-                // reported.
+                // The pager also reports `Filled` when the container exits. That exit has already
+                // been reported, so announce the loaded pages only for a live container.
                 if self.state.phase != ContainerPhase::Exited {
                     self.state.loading_pages = false;
                     self.persist_state();

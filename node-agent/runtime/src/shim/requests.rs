@@ -1,4 +1,7 @@
 //! Handles the node agent's requests in the shim (a container's parent process).
+//!
+//! [`ShimRequest`] describes each request. A *blank* is the init process of a pre-restore, from
+//! which a migrating container's processes are built while the original still runs.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -87,6 +90,7 @@ impl Shim {
     /// Carries out a request that needs only a plain reply. `fds` came with the request.
     fn perform(&mut self, request: ShimRequest, fds: Vec<OwnedFd>) -> Result<(), Refusal> {
         match request {
+            // The reply itself carries the status. `on_request` serves `Subscribe` directly.
             ShimRequest::Status | ShimRequest::Subscribe => Ok(()),
             ShimRequest::Create => self.create(),
             ShimRequest::Prepare(params) => self.prepare_restore(&params),
@@ -99,6 +103,7 @@ impl Shim {
             ShimRequest::Start => self.start(),
             ShimRequest::Signal { signal } => self.signal(signal),
             ShimRequest::KillAll => self.kill_all(),
+            // The agent freezes the container itself. The shim only notes that it must not thaw it.
             ShimRequest::Hold => {
                 self.record_pause();
                 Ok(())

@@ -4,7 +4,12 @@
 //! The cgroup, the mounts and a waiting CRIU are prepared in advance to minimize freeze time. The
 //! volumes are mounted last, because their data is still arriving until then.
 //!
-//! No container code runs until the agent has approved the [`RestoreHook::PostRestore`] hook.
+//! CRIU waits at certain points of a restore, its *hooks*. No container code runs until the agent
+//! has approved the [`RestoreHook::PostRestore`] hook.
+//!
+//! A *pre-restore* builds the processes without CRIU, while the original container still runs on
+//! the migration's source. If the source is on the same kernel, the container may be restored on
+//! the original's own mounts (a [`Handover`]). The two then have *shared files*.
 
 mod blank;
 mod staging;
@@ -67,7 +72,12 @@ impl Shim {
     pub(super) fn prepare_restore(&mut self, params: &RestoreParams) -> Result<(), Refusal> {
         self.require_phase("prepare a restore", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
+
+        // CRIU opens the staged mounts from inside the container's user namespace, so any user must
+        // be able to reach them.
         check_searchable(&self.run_dir)?;
+        // A private mount namespace hides the staged mounts from the host, and removes them when
+        // the shim exits.
         unshare_mounts().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
 
@@ -190,7 +200,12 @@ impl Shim {
         if self.init.is_some() {
             return Err(Refusal::phase("restore", "a pre-restore is in progress"));
         }
+
+        // The original's log may have arrived since the restore was prepared. Reopen the log, so
+        // that the container's output continues it.
         self.resume_output().map_err(refused)?;
+        // A sidecar is restored into the namespaces of its task's main container. For any other
+        // container, this is `None`.
         let main = self.find_main().map_err(refused)?;
         let shares_files = self.shared.is_some();
 
@@ -226,10 +241,13 @@ impl Shim {
             return Err(Refusal::phase("reply to the restore hook", reason));
         }
 
+        // Without a lease, the task may already have been restarted on another node.
         if proceed && self.state.fenced {
             return Err(Refusal::phase("continue the restore", "the lease has expired"));
         }
 
+        // A container on shared files must not run until `take_locks` has given it the file locks
+        // that the original held.
         if proceed && self.state.locks_after.is_some() {
             return Err(Refusal::phase(
                 "continue the restore",
@@ -252,9 +270,11 @@ impl Shim {
         let PendingRestore { params, criu, root, userns, ends } = restore;
         // CRIU or the pre-restored init has its own copies of the container's stdio pipes.
         drop(ends);
-        // If init exists already, a pre-restore has built the container, and CRIU isn't needed.
+        // If init exists already, a pre-restore has built the container and CRIU isn't needed. Only
+        // the agent's approval is left to wait for.
         let (Some(criu), None) = (criu, &self.init) else { return self.hold_pre_restored() };
 
+        // `await_hook_reply` watches this pidfd, so that it stops waiting if CRIU dies.
         self.restoring = pidfd(criu.pid().cast_signed()).ok();
         let restored = match self.stage_volumes(&root, userns.as_ref()) {
             Ok(()) => {
@@ -272,6 +292,8 @@ impl Shim {
         };
 
         self.restoring = None;
+        // A CRIU that has failed between two hooks leaves the shared files locked, which would keep
+        // the source from rolling back.
         self.unlock_shared_files();
         match restored {
             Ok(restored) => {
@@ -303,6 +325,8 @@ impl Shim {
         match &notification.event {
             CriuEvent::SetupNamespaces => {
                 self.await_network_setup(notification.pid)?;
+                // From here until `PostRestore`, CRIU may change files that are shared with the
+                // source. The lock makes a rollback on the source wait for that.
                 self.lock_shared_files(images)
             }
             // CRIU has recreated a terminal whose master was outside the container.
@@ -374,7 +398,9 @@ impl Shim {
         verifies_contents || waits_for_locks || others_may_wait_for_locks
     }
 
-    /// Waits for the agent's reply to `hook`, while continuing to serve requests.
+    /// Tells the agent that the restore has reached `hook`, and serves requests until
+    /// `on_hook_reply` has set the verdict. Fails if the verdict is to abort, or if CRIU (in a
+    /// pre-restore, init) exits first.
     fn await_hook_reply(&mut self, hook: RestoreHook) -> HookResult {
         let pid = self.state.init.map(|init| init.pid);
         let pid = pid.ok_or_else(|| {
@@ -413,12 +439,14 @@ impl Shim {
             );
         };
 
-        // If this fails, init has exited already, or it may outlive the shim. In that case the
-        // agent finds no shim and kills the cgroup.
+        // Have the kernel kill init if the shim dies. A failure is only logged: either init has
+        // exited already, or it may outlive the shim, in which case the agent finds no shim and
+        // kills the cgroup.
         log_failure(
             "failed to set the container's parent-death signal",
             set_parent_death_signal(pid),
         );
+        // If the container has a terminal, read its output from the restored PTY from now on.
         if let Some(output) = &mut self.output {
             log_failure("failed to read the container's terminal", output.read_terminal());
         }

@@ -120,8 +120,11 @@ fn add_counters(
     }
 }
 
-/// Reads the usage of each container that has processes. A frozen one is left out while its task
-/// migrates, and always with `skips_frozen`.
+/// Reads the usage of each container that has processes. A frozen container is left out while its
+/// task migrates.
+///
+/// `skips_frozen` leaves out all frozen containers. It is set while the node has no contact with a
+/// leader, because such a container may have moved to another node, which exports it too.
 fn read_samples<'a>(
     machine: &Machine,
     assignment: &'a Assignment,
@@ -140,8 +143,9 @@ fn read_samples<'a>(
             continue;
         }
 
-        // The target continues from the counters as of the freeze. They still creep up here, so a
-        // sample from after the freeze would make them seem to go back.
+        // A migration's target continues from the counters as of the freeze. The frozen container's
+        // counters still creep up on this node, so after a sample of them, the target's values
+        // would seem to go back.
         let is_migrating = assignment
             .migrations
             .values()

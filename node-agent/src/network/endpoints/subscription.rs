@@ -145,7 +145,8 @@ async fn subscribe(
         timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(request_queue))).await;
     let updates = updates.context("timed out waiting for the scheduler")??.into_inner();
 
-    // The resolver closes the stream by dropping the handle.
+    // The receiver of `events` gets a handle to the subscription. It gives up on this scheduler by
+    // dropping the handle, which cancels `closed` and so ends `forward_updates`.
     let closed = CancellationToken::new();
     let handle = SubscriptionHandle { requests, _open: closed.clone().drop_guard() };
     events.send(SubscriptionEvent::Connected(handle)).await?;
@@ -156,7 +157,8 @@ async fn subscribe(
 /// Forwards a scheduler's updates to `events`, and advances `seen`, until the stream ends. The end
 /// counts as a success if the stream has delivered an update, unless a message was invalid.
 ///
-/// `closed` fires when the resolver drops its [`SubscriptionHandle`] to give up on this scheduler.
+/// `closed` fires when the receiver of `events` drops its [`SubscriptionHandle`] to give up on this
+/// scheduler.
 async fn forward_updates(
     mut updates: Streaming<EndpointUpdate>,
     closed: &CancellationToken,

@@ -1,5 +1,8 @@
 //! Runs the operator's `floating_ip_hook`, which makes a cloud's API or a BGP daemon follow the
 //! node's floating IPs.
+//!
+//! The node *holds* an address while it has the address's task and that task's lease. The hook is
+//! called with `acquire` when the node begins to hold an address, and with `release` afterwards.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -22,12 +25,13 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// a route isn't withdrawn before the next node has announced its own.
 const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
-/// Runs for the lifetime of the agent. A restarted agent acquires its addresses again, and releases
-/// those that its predecessor has left.
+/// Calls the hook, if one is configured, whenever this node gains or loses a floating IP. Runs for
+/// the lifetime of the agent. A restarted agent acquires its addresses again, and releases those
+/// that the previous agent process acquired and the node no longer holds.
 pub(super) async fn run(ips: FloatingIps) {
     let Some(program) = &ips.machine.config.floating_ip_hook else { return };
     let path = ips.machine.config.run_dir.join("floating-ips.json");
-    let left: BTreeMap<Ipv4Addr, InstanceId> = read_json(&path).ok().flatten().unwrap_or_default();
+    let saved: BTreeMap<Ipv4Addr, InstanceId> = read_json(&path).ok().flatten().unwrap_or_default();
     let mut hook = Hook {
         ips: &ips,
         program,
@@ -35,7 +39,7 @@ pub(super) async fn run(ips: FloatingIps) {
         unreleased: BTreeMap::new(),
         repeats: BTreeMap::new(),
     };
-    hook.unreleased.extend(left.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
+    hook.unreleased.extend(saved.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
 
     let mut assignment = ips.node.watch_assignment();
     loop {
@@ -43,6 +47,8 @@ pub(super) async fn run(ips: FloatingIps) {
             ips.node.warn(None, "FloatingIPHookFailed", format!("{error:#}"));
             sleep(REPAIR_INTERVAL).await;
         }
+        // Wake up periodically too, because leases expire and delayed calls become due without a
+        // change of the assignment.
         let _ = timeout(CHECK_INTERVAL, assignment.changed()).await;
     }
 }
@@ -60,21 +66,25 @@ struct Hook<'a> {
 }
 
 impl Hook<'_> {
-    /// Calls the hook to acquire each address that this node has gained, once more a while later,
-    /// and to release each that it has lost. Tries all addresses, and returns the last failure.
+    /// Calls the hook to acquire each address that this node has gained, and to release each that
+    /// it has lost. Tries all addresses, and returns the last failure.
+    ///
+    /// Each `acquire` is repeated once, a while later, in case a slow call on the previous node has
+    /// overridden it. A `release` is delayed, so that the next node can announce its route first.
     async fn sync(&mut self) -> Result<()> {
         self.record_held_addresses();
 
         let mut result = Ok(());
+        // `unreleased` now has the addresses that the node holds, and those that it has lost.
         for (address, (id, last_held_at)) in self.unreleased.clone() {
             // Look again, because the hook's call for an earlier address may have taken long.
             let is_held = self.held().get(&address) == Some(&id);
-            let is_first = !self.ips.acquired.borrow().contains_key(&address);
+            let is_first_acquire = !self.ips.acquired.borrow().contains_key(&address);
             let is_repeat_due =
                 self.repeats.get(&address).is_some_and(|due| *due <= Instant::now());
 
-            let called = if is_held && (is_first || is_repeat_due) {
-                self.acquire(address, id, is_first).await
+            let called = if is_held && (is_first_acquire || is_repeat_due) {
+                self.acquire(address, id, is_first_acquire).await
             } else if !is_held && last_held_at.elapsed() >= RELEASE_DELAY {
                 self.release(address, &id).await
             } else {

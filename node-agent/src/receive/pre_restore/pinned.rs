@@ -1,8 +1,9 @@
-//! Keeps a copy from seeing stale files.
+//! Keeps the *copy*, the container that a pre-restore builds on this node, from seeing stale files.
 //!
-//! Files arrive in the upper directory, behind the back of overlayfs, which is then made to forget
-//! what it has cached. It can't forget the paths that the copy has mounted or mapped, nor their
-//! parents. So those must not change. Their entries may.
+//! The task's files arrive in the upper directory, behind the back of overlayfs, which is then made
+//! to forget what it has cached. Overlayfs can't forget the paths that the copy has mounted or
+//! mapped, nor their parents. So those paths are *pinned*: they must not change, although the
+//! entries of a pinned directory may.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -56,6 +57,8 @@ impl<'a> PinnedPaths<'a> {
 
         let count_before = self.paths.len();
         for path in paths {
+            // Collect the path and its ancestors, up to the root or the first that is already
+            // recorded.
             let is_new = |path: &&Path| path.parent().is_some() && !self.paths.contains_key(*path);
             let new_paths: Vec<_> = path.ancestors().take_while(is_new).collect();
             ensure!(

@@ -47,13 +47,15 @@ impl FreezeEngine for CriuEngine {
         freeze.candidate.check_frozen().map(|()| scans)
     }
 
+    /// Has CRIU dump the frozen containers, while another thread sends their remaining memory.
     fn dump(
         mut self,
         freeze: &Freeze,
         stopped: FrozenDump,
         scans: Scans,
     ) -> Result<(DumpedProcesses, HeldProcesses)> {
-        // The kernel charges CRIU's work to the containers, which must not hit their limits.
+        // The kernel charges CRIU's work to the containers' cgroups, so raise their CPU and memory
+        // limits for the dump.
         for container in freeze.candidate.all() {
             container.member.raise_limits(&freeze.source.machine)?;
         }
@@ -67,15 +69,16 @@ impl FreezeEngine for CriuEngine {
         let excluded =
             self.memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
         let sender = Arc::new(Mutex::new(self.memory));
-        let memory = spawn_final_memory_transfer(
+        let memory_transfer = spawn_final_memory_transfer(
             freeze,
             sender.clone(),
             scans,
             self.postcopy_threshold_bytes,
         );
 
-        // Dropping the sender lifts the write protection, which is slow, so the sender is kept
-        // until the frozen task is killed or thawed. So is CRIU, which holds the processes.
+        // Dropping the memory sender lifts the write protection from the task's pages, which is
+        // slow and would lengthen the freeze. `held` therefore keeps the sender until the frozen
+        // task is killed or thawed. It also keeps CRIU running, because CRIU holds the processes.
         let mut held = HeldProcesses::new(sender);
         let criu = stopped.dump(&excluded)?;
         let phases = criu.phases();
@@ -101,7 +104,7 @@ impl FreezeEngine for CriuEngine {
                 .all()
                 .map(|container| total_file_bytes(&container.spec.images))
                 .sum(),
-            memory,
+            memory: memory_transfer,
         };
         Ok((dumped, held))
     }

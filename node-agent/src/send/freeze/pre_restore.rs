@@ -81,8 +81,9 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         ];
 
         let sender = Arc::new(Mutex::new(self.sender));
-        // Dropping the sender lifts the write protection, which is slow, so it lives as long as the
-        // frozen task.
+        // Dropping the sender lifts the write protection that tracks dirty pages, which is slow.
+        // `held` keeps the sender alive as long as the frozen task, so that this doesn't delay the
+        // migration.
         let held = HeldProcesses::new(sender.clone());
 
         // Fault injection for tests.

@@ -8,6 +8,8 @@
 //!           check        a transient blocker ends the attempt, and nothing is lost
 //!           dump         while the last pages and files are sent
 //! ```
+//!
+//! The *engine*, CRIU or a pre-restore, is what captures the task's processes.
 
 use std::net::Ipv4Addr;
 use std::sync::mpsc;
@@ -180,8 +182,9 @@ impl Freeze {
         };
         progress.send_replace(Stage::Stopped);
 
-        // Start freezing the volumes now, unless the engine still has to write to them. That mostly
-        // waits for the disk and for RCU, and takes about as long as the next two steps.
+        // Start freezing the volumes now, unless the engine still has to write to them. Freezing a
+        // file system mostly waits for the disk and for RCU, so it can overlap with `isolate` and
+        // `check`, which take about as long.
         let freezing_volumes =
             if E::WRITES_TO_VOLUMES { None } else { trees.begin_freezing_volumes() };
 
@@ -220,7 +223,8 @@ impl Freeze {
         let quick_search = self.spawn_blocker_search();
 
         for part in self.candidate.all() {
-            // From here on, a lease renewal doesn't thaw the container.
+            // The shim normally thaws its container when the lease is renewed. `hold` turns that
+            // off, so that a renewal can't undo the coming freeze.
             part.container.hold()?;
         }
         let engine = E::prepare(self)?;
@@ -230,7 +234,8 @@ impl Freeze {
         self.ensure_not_canceled()?;
 
         self.lift_cpu_and_io_limits()?;
-        // The quick search may have seen something transient, so only a second one can fail.
+        // The quick search may have seen a transient blocker, so it doesn't fail the attempt.
+        // Search again, and fail only if there still is one.
         if !seems_migratable {
             self.candidate.check_again()?;
         }
@@ -324,14 +329,16 @@ impl Freeze {
         self.inject_faults(&mut trees)?;
         self.ensure_not_canceled()?;
 
+        // The freeze's own traffic is later computed from what has been sent up to here.
         let sent_before = trees.sent_bytes();
         let (dump_end_sender, dump_ended) = mpsc::channel();
         let sending_files = spawn_blocking(move || trees.finish(volumes, &dump_ended));
         let flows = external_flows(&self.source, &self.candidate);
 
         let result = engine.dump(self, stopped.engine, checked);
-        // The thread that sends the files waits for the end of the dump, even of a failed one. The
-        // send fails only if that thread has already ended.
+        // The thread that sends the files thaws the volumes if the dump is slow, because CRIU may
+        // be blocked on one. So tell it that the dump has ended, even in failure. The send fails
+        // only if that thread has already ended.
         let _ = dump_end_sender.send(());
         let (processes, held) = result?;
 

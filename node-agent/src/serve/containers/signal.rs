@@ -62,8 +62,9 @@ pub(super) async fn signal(
         return Ok(SignalResponse {});
     }
 
-    // Nothing may be awaited between remembering a request and starting to send it, because the
-    // call can be canceled.
+    // The RPC can be canceled at any `await`. If that happened after remembering the request but
+    // before starting to send the signal, a retry would succeed without sending it. So nothing may
+    // be awaited between the two.
     if let Err(status) = send(agent, container, number).await {
         // Let a retry try again.
         agent.sent_signals.remove(request);

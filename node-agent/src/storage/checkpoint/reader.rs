@@ -57,6 +57,10 @@ struct DecodedSection {
 
 impl ChainFile {
     /// Reads and validates the whole file, so that nothing is restored from a corrupt checkpoint.
+    ///
+    /// Keeps the header and the trailer, but only the offsets of the other sections: the data
+    /// blocks, the recipes (the messages that a restore replays), and the indexes of the blocks'
+    /// hashes.
     fn scan(path: &Path) -> Result<ChainFile> {
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
         read_preamble(&mut file)?;

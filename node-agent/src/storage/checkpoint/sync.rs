@@ -75,6 +75,8 @@ async fn remove_unassigned(
     checkpoints: &Checkpoints,
     assigned: &BTreeMap<CheckpointName, CheckpointAssignment>,
 ) -> bool {
+    // A file that a user has just imported isn't in the assignment yet, so it is spared until the
+    // leader assigns it or its grace period expires.
     checkpoints.expected.prune(|name| assigned.contains_key(name));
     let pending_imports = checkpoints.expected.all();
     let has_pending_imports = !pending_imports.is_empty();
@@ -129,6 +131,7 @@ pub(crate) async fn ensure_chain(
 
 /// Fetches a checkpoint's file from another node unless it is already stored locally.
 async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment) -> Result<()> {
+    // A checkpoint that is still being taken has no file to fetch.
     let CheckpointAction::Keep { file } = &assigned.action else { return Ok(()) };
     // Serialize fetches, so that a second caller finds the file already stored.
     let _guard = checkpoints.fetching.lock().await;
@@ -137,10 +140,10 @@ async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment
         return Ok(());
     }
 
+    let other_holders =
+        assigned.holders.iter().filter(|holder| **holder != checkpoints.machine.config.listen);
     let mut failures = Vec::new();
-    for holder in
-        assigned.holders.iter().filter(|holder| **holder != checkpoints.machine.config.listen)
-    {
+    for holder in other_holders {
         match fetch(checkpoints, &holder.to_string(), name, file).await {
             Ok(()) => {
                 tracing::info!(checkpoint = %name, %holder, "fetched checkpoint");

@@ -86,6 +86,7 @@ impl ImageFetch<'_> {
 
         // Start the largest layer first, because it determines the total download time.
         missing.sort_by_key(|layer| (Reverse(layer.blob.size), &layer.blob.digest));
+        // An image may list a layer more than once.
         missing.dedup();
         let bytes = missing.iter().fold(0, |sum: u64, layer| sum.saturating_add(layer.blob.size));
         self.check_free_space(bytes)?;
@@ -101,6 +102,8 @@ impl ImageFetch<'_> {
         let unpack = self.unpack;
         let finish = move |machine: &Machine| {
             ingest.add_documents(&documents)?;
+            // The downloaded layers are already unpacked. This unpacks any that the store had only
+            // as blobs, and checks the size of all layers together.
             if unpack {
                 machine.images.unpack(&image, &machine.limits.image)?;
             }

@@ -63,6 +63,7 @@ pub(crate) async fn pull(
     let fetch = ImageFetch { machine: &images.machine, origins: &origins, progress, unpack: true };
     fetch.run(&reference, &image, documents).await?;
 
+    // Keep the image from being removed as unassigned, and then report it to the leader.
     protect_until_assigned(images, &reference, &image);
     refresh(images).await;
     tracing::info!(image = %reference, digest = %image.manifest, "pulled image");
@@ -107,6 +108,7 @@ impl PullSpec {
             "this node's platform is {host}, not {platform}: choose another node with --node"
         );
 
+        // The platform fits this node, so it can differ from `host` only by naming a CPU variant.
         ensure!(
             platform == host || reference.digest().is_none(),
             "--platform can't be combined with a digest: use the digest of the platform-specific \
@@ -154,6 +156,7 @@ async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, I
     };
 
     if let Some(keys) = &wanted.keys {
+        // The publisher may have signed either the index or the platform's manifest.
         let mut digests = vec![referenced.digest, for_platform.digest.clone()];
         digests.dedup();
         repository.verify(&digests, keys).await?;
@@ -162,7 +165,8 @@ async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, I
     let mut documents = ImageDocuments::default();
     documents.add(fetch_config(repository, &for_platform).await?);
     documents.add(for_platform.bytes);
-    // An image that is pulled by digest keeps that digest, even if it is the index's.
+    // An image that is pulled by digest is stored under that digest, which may be the index's. So
+    // keep the referenced document too.
     if wanted.reference.digest().is_some() {
         documents.add(referenced.bytes);
     }

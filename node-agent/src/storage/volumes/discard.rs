@@ -1,4 +1,7 @@
 //! Deletes the volumes that the cluster has discarded, and reports their deletion to the leader.
+//!
+//! This module also looks after *bases*. A base is an outdated copy of a volume, which is kept only
+//! to shorten a later transfer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,12 +24,16 @@ struct Deletions {
     has_failures: bool,
 }
 
-/// Deletes the volumes that the scheduler tells this node to delete. Runs until the agent exits.
+/// Deletes the volumes that the scheduler tells this node to delete, and marks unused bases so that
+/// they are never mounted. Makes one pass for each new assignment, and repeats a pass in which
+/// something failed. Runs until the agent exits.
 pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeService) {
     let mut assignment = node.watch_assignment();
     let mut previous = node.assignment();
     loop {
         let assigned = assignment.borrow_and_update().clone();
+        // A cluster that is restored from a backup forgets its bases without discarding them. They
+        // show only as a difference between two assignments.
         remove_forgotten_bases(machine, &previous, &assigned).await;
         previous = assigned.clone();
 
@@ -73,8 +80,7 @@ async fn delete_discarded(machine: &Machine, assigned: &Assignment) -> Deletions
 }
 
 /// Marks the unused bases as incomplete, and returns whether that has succeeded for all. A base is
-/// an outdated copy of a volume, which is kept only to shorten a later transfer. It must never be
-/// mounted as it is.
+/// outdated, so it must never be mounted as it is.
 async fn mark_unused_bases(machine: &Machine, node: &NodeHandle, assigned: &Assignment) -> bool {
     let mut has_marked_all = true;
     for dir in assigned.volumes.keys().filter(|dir| is_unused_base(assigned, dir)) {

@@ -58,13 +58,17 @@ fn send(
     to: &ResponseSender<Chunk>,
 ) -> Result<()> {
     let machine = &volumes.machine;
+    // A migration or a checkpoint of the task freezes its volumes too, so wait until none runs.
     wait_for_transfers(volumes, dirs, to)?;
 
-    // After a migration, the data left on this node is stale.
+    // If the task has migrated away, another node has the primary copy of its volumes, and the data
+    // left here is stale.
     let assignment = volumes.node.assignment();
     let has_left = |dir| assignment.volumes.get(dir).is_some_and(|action| !action.is_primary());
     ensure!(!dirs.values().any(has_left), "the volume is no longer on this node; try again");
 
+    // The task keeps writing to a mounted volume, so track those writes. The tracker serves only
+    // this export (`unshared`).
     let inputs = dirs
         .values()
         .map(|dir| snapshot_input(volumes, dir, |local| local.track(&volumes.node).map(unshared)))
@@ -167,9 +171,12 @@ fn create_dirs(
     }
 }
 
-/// Completes the unpacked volumes, and returns them. If another attempt of the same request has
-/// got here first, returns that attempt's volumes instead: its scheduler may have died before it
-/// could record them.
+/// Turns the images that this attempt has unpacked into `locals` into complete volumes, and returns
+/// those.
+///
+/// A retried import request has the same `import_number`, and its attempts may run at once. If
+/// another attempt has completed its volumes first, this deletes `locals` and returns that
+/// attempt's volumes, because its scheduler may have died before it could record them.
 fn keep_one_attempt(
     machine: &Machine,
     import_number: u64,
@@ -193,6 +200,7 @@ fn keep_one_attempt(
         }
     }
 
+    // The renames aren't atomic as a group, so an earlier attempt may have stopped between two.
     let stored = find_imported(machine, import_number, ids)?;
     ensure!(
         stored.len() == ids.len(),
@@ -250,6 +258,8 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
         .iter()
         .map(|name| format!("{task}/{name}").parse())
         .collect::<Result<Vec<VolumeId>, _>>()?;
+    // An imported volume's directory is identified by its base name (`data` for `data.1`), so the
+    // base names must differ too.
     let distinct: BTreeSet<&str> = ids.iter().map(VolumeId::base_name).collect();
     ensure!(distinct.len() == ids.len(), "the archive contains a duplicate volume name");
 
@@ -273,6 +283,8 @@ fn unpack(
         receivers[index].apply(round)?;
         Ok(())
     };
+    // The guard makes reads fail once the disk's free space drops below the node's reserve, so that
+    // an upload can't fill the disk.
     read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), locals.len(), apply_round)?;
     ensure!(stream.fill_buf()?.is_empty(), "unexpected data after the end of the archive");
 

@@ -30,6 +30,7 @@ async fn check(volumes: &VolumeService, dir: &VolumeDir) {
     let reported = volumes.replicated.borrow().get(dir).cloned();
     let image = local_volume(&volumes.machine, dir).image();
     let Ok(exists) = tokio::fs::try_exists(image).await else { return };
+    // The usual case: the image exists, and there is no report to withdraw.
     if exists && reported != Some(ReplicationOutcome::Missing) {
         return;
     }

@@ -59,7 +59,8 @@ pub(crate) async fn receive(
     let (responses, stream) = mpsc::channel(4);
 
     tokio::task::spawn_blocking(move || {
-        // Keep the stream open until the error has been queued.
+        // This closure owns the request stream, and only lends it to `receive_snapshots`, so that
+        // the stream stays open until an error has been queued for the source.
         let mut snapshots = SyncIoBridge::new(StreamReader::new(chunks));
         if let Err(error) = receive_snapshots(&volumes, &members, &mut snapshots, &responses) {
             tracing::debug!(?members, "failed to store a snapshot: {error:#}");
@@ -119,7 +120,8 @@ fn assigned_size(assignment: &Assignment, dir: &VolumeDir, source: &NodeName) ->
 }
 
 /// Tells the source what the replicas already have, then stores each snapshot in `stream` until it
-/// ends. A snapshot is committed for all the replicas together.
+/// ends. A snapshot is committed for all the replicas together. `members` are the replicas of one
+/// consistency group, in the order in which a snapshot contains them.
 fn receive_snapshots(
     volumes: &VolumeService,
     members: &[AssignedReplica],
@@ -127,11 +129,11 @@ fn receive_snapshots(
     responses: &ResponseSender<ReplicateVolumeResponse>,
 ) -> Result<()> {
     let machine = &volumes.machine;
-    let mut group = Vec::new();
+    let mut replicas = Vec::new();
     for member in members {
-        group.push(local_volume(machine, &member.dir).open_replica(machine, member.size_bytes)?);
+        replicas.push(local_volume(machine, &member.dir).open_replica(machine, member.size_bytes)?);
     }
-    for replica in &group {
+    for replica in &replicas {
         respond(responses, ResponseMessage::HasSnapshot(replica.image().is_some()))?;
     }
 
@@ -139,21 +141,22 @@ fn receive_snapshots(
     let mut baselines = rpc::chunk_writer(responses, |chunk| {
         Ok(ReplicateVolumeResponse { message: Some(ResponseMessage::Baseline(chunk)) })
     });
-    for (replica, member) in group.iter_mut().zip(members) {
+    for (replica, member) in replicas.iter_mut().zip(members) {
         replica.start_resync(member.link, &mut baselines)?;
     }
     baselines.flush()?;
 
     while !stream.fill_buf()?.is_empty() {
+        // Reads through the guard fail once the disk's free space drops below the node's reserve.
         let mut guarded = machine.limits.reserve.guard(&mut *stream);
         let at_ms = read_snapshot(&mut guarded, members.len(), |index, round| {
-            group[index].receive(round)?;
+            replicas[index].receive(round)?;
             Ok(())
         })?;
 
         // The assignment may have changed while the snapshot was arriving.
         ensure_still_assigned(&volumes.node.assignment(), members)?;
-        LocalReplica::commit(&mut group)?;
+        LocalReplica::commit(&mut replicas)?;
 
         publish_stored(volumes, members, at_ms);
         respond(responses, ResponseMessage::Stored(true))?;

@@ -7,6 +7,9 @@
 //!
 //! When the task stops, its replication assignment changes, and a new connection sends one final
 //! snapshot.
+//!
+//! A group's *members* are its volumes. A group is *idle* while no task can write to it. A
+//! replica's *baseline* describes the blocks that it already has.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -92,8 +95,9 @@ pub(super) async fn run(volumes: &VolumeService) {
         }
 
         tokio::select! {
-            // A replicator exits only after it was canceled, so there is nothing to handle.
             changed = assignment.changed() => if changed.is_err() { return },
+            // Reap finished replicators. One exits only after it was canceled, so there is no
+            // result to handle.
             Some(_) = tasks.join_next() => {}
         }
     }
@@ -179,6 +183,7 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
             generation: *generation,
             unused_size_bytes: *unused_size_bytes,
         };
+        // The group's first volume supplies the destination and the schedule for all members.
         specs.entry(group.clone()).or_insert(spec).members.push(member);
     }
 
@@ -278,6 +283,8 @@ impl Replicator {
     async fn connect_and_send(&self) -> Result<Duration> {
         let machine = &self.volumes.machine;
         let spec = &self.spec;
+
+        // No snapshot is taken while the task is starting, stopping or finishing a transfer.
         let this = self.clone();
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
             return Ok(VOLUME_POLL_INTERVAL);
@@ -287,6 +294,7 @@ impl Replicator {
         let this = self.clone();
         let (inputs, group) = machine.blocking(move |machine| this.open_volumes(machine)).await?;
 
+        // The stream's first message tells the other node which replicas it updates.
         let (requests, request_queue) = mpsc::channel(4);
         requests
             .send(request(Message::Group(group)))
@@ -299,8 +307,8 @@ impl Replicator {
             .await
             .context("replication canceled")?;
         let mut responses = responses.map_err(rpc::remote_error)?.into_inner();
-        let this = self.clone();
 
+        let this = self.clone();
         machine
             .blocking(move |machine| {
                 let snapshotter = this.resync(machine, inputs, &mut responses)?;
@@ -320,10 +328,12 @@ impl Replicator {
         inputs: Vec<SnapshotInput>,
         responses: &mut Streaming<ReplicateVolumeResponse>,
     ) -> Result<Snapshotter> {
+        // The other node first says for each member, in order, whether its replica has a snapshot.
         for member in &self.spec.members {
-            // A volume that no task has used may have no image yet, and is then sent as an empty
-            // file system. The assignment that calls it unused may be outdated, so this is done
-            // only if the replica has no snapshot either.
+            // `unused_size_bytes` is set for a volume that no task has started with. Such a volume
+            // may have no image yet, so create an empty file system to send. The assignment may be
+            // outdated, though, so do that only if the replica has no snapshot that the empty one
+            // would replace.
             let is_replica_empty =
                 self.next_response(responses)? == ResponseMessage::HasSnapshot(false);
             if is_replica_empty && let Some(size_bytes) = member.unused_size_bytes {
@@ -331,6 +341,8 @@ impl Replicator {
             }
         }
 
+        // The baselines follow. All members belong to one task, so any of them identifies the task
+        // whose I/O limits are lifted during a snapshot.
         let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
             .lifting_io_limits(machine, self.spec.members.first().map(|member| &member.dir));
         snapshotter.resync(&mut rpc::chunk_reader(|| match self.next_response(responses)? {
@@ -375,7 +387,9 @@ impl Replicator {
                 return Ok(());
             }
 
-            // After a pause, an unmount or a resize, the next snapshot needs a new connection.
+            // Return if replication was canceled or has to pause, or if a volume is unmounted or
+            // resized. The next snapshot then needs a new connection, which starts from the
+            // replica's baseline.
             let is_due = self.wait_for_next(machine, started);
             if !is_due || !snapshotter.is_incremental() {
                 return Ok(());

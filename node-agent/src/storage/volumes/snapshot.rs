@@ -189,14 +189,16 @@ impl Snapshotter {
         let disk = self.disk.clone();
         let mut spool =
             Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
-        // Lift the task's I/O limits, or its writers would wait for a rate-limited flush.
-        let _unlimited = match &self.limited {
+        // Freezing a volume flushes it while the task's writers wait. Lift the task's I/O limits
+        // until this function returns, so that they don't slow that flush down.
+        let _lifted_io_limits = match &self.limited {
             Some((machine, local)) => Some(UnlimitedIo::for_volume(machine, local)?),
             None => None,
         };
 
-        // Declared before `frozen`, so that it is dropped after the thaw.
-        let _guard = ThawGuard::start(&dirs)
+        // The watchdog must run for as long as any volume is frozen. It is declared before
+        // `frozen`, whose guards thaw the volumes, so that it is dropped after them.
+        let _thaw_watchdog = ThawGuard::start(&dirs)
             .context("failed to start the watchdog that thaws volumes if the agent dies")?;
         let frozen = dirs
             .iter()
@@ -209,6 +211,7 @@ impl Snapshotter {
             source.send_final(&mut spool, frozen)?;
         }
 
+        // Unmounting a volume ends its freeze early, so the copied blocks may be inconsistent.
         ensure!(
             frozen.iter().all(VolumeFreezeGuard::is_still_frozen),
             "a volume was unmounted during the snapshot"
@@ -302,8 +305,10 @@ struct ThawGuard(Child);
 impl ThawGuard {
     /// Starts the watchdog for the volumes that are mounted at `dirs`, and waits until it runs.
     fn start(dirs: &[PathBuf]) -> Result<ThawGuard> {
-        // stdin reaches EOF only after the agent's last thread has exited, so any in-flight freeze
-        // has completed by then.
+        // The script blocks in `read` until its stdin, a pipe from the agent, reaches EOF, and then
+        // thaws the volumes. EOF comes only after the agent's last thread has exited, so any
+        // in-flight freeze has completed by then. Normally, dropping the guard kills the script
+        // before that.
         const SCRIPT: &str =
             r#"command -v fsfreeze || exit; read -r _; for dir; do fsfreeze -u "$dir"; done"#;
 
@@ -313,7 +318,9 @@ impl ThawGuard {
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?,
         );
 
-        // `command -v` prints the path of `fsfreeze`. If there is none, the script exits silently.
+        // `command -v` prints the path of `fsfreeze`, so the first byte of output proves that the
+        // script runs and can thaw. Without `fsfreeze`, the script exits silently and the read
+        // fails.
         let stdout = guard.0.stdout.as_mut();
         let stdout =
             stdout.context("failed to start the helper that thaws volumes if the agent crashes")?;

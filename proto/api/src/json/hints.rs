@@ -272,7 +272,8 @@ const EXAMPLES: &[&str] = &[
 /// Returns what to write instead of an unsupported manifest field. `path` is like
 /// `spec.template.containers[0].volumeMounts`.
 pub(super) fn for_field(path: &str) -> Option<String> {
-    // The fields of a Kubernetes pod spec get the advice for where they belong.
+    // Kubernetes nests a pod's fields more deeply than Dray does. Remove the extra levels, so that
+    // the path matches Dray's sections.
     let path = path.replace("jobTemplate.spec.", "").replace("template.spec.", "template.");
     let mut keys = keys_innermost_first(&path);
     let name = keys.next()?;
@@ -287,7 +288,8 @@ pub(super) fn for_field(path: &str) -> Option<String> {
     }
 
     // A Compose service has no list of containers, so its users tend to write a container's fields
-    // directly in the spec or the template.
+    // directly in the spec or the template. `restart` is the exception: it does belong in the
+    // template, so the user must not be told to move it into a container.
     let is_outside_container = section == "spec" || (section == "template" && name != "restart");
     if is_outside_container && let Some(advice) = lookup(FIELDS, "container", name) {
         return Some(format!("{advice}; a container's fields go in `spec.template.containers`"));

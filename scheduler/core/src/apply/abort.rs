@@ -34,6 +34,8 @@ pub(super) fn abort_undecided(
     true
 }
 
+/// Aborts one member of a migration group, and records the failure in its task's history and as
+/// events. Does nothing if the migration can no longer be aborted.
 fn abort_one(
     state: &mut State,
     mut migration: Migration,
@@ -48,14 +50,16 @@ fn abort_one(
     let id = migration.id;
     let task = migration.task.clone();
     let reason = failure.lines().next().unwrap_or_default();
-    // The task and the migration each get an event.
+    // The task gets an event now, and the migration gets one at the end.
     let migration_message = format!("{task} stays on {}: {reason}", migration.source);
     state.warn(&task, "MigrationAborted", format!("{id} was aborted: {reason}"));
 
     migration.failure = Some(failure);
+    // The target keeps the volume data that it has received, so that the next attempt sends less.
     volume_bases::release(state, &migration);
 
-    // Write the migration first: its reservation is looked up through the task's revision.
+    // Storing the aborted migration frees its reservation on the target. The amount is computed
+    // from the task's record, so do this before the task is edited.
     state.put_migration(migration);
     let now_ms = state.clock_ms();
     state.edit_task(&task, |task| {

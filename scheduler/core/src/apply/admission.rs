@@ -31,13 +31,15 @@ pub(super) fn admit(
     op: &Op,
     apply: fn(&mut State, &Op) -> OpResult,
 ) -> OpResult {
-    // Either way, `measure_changes` updates the namespaces' footprints, which the limits refer to.
+    // `measure_changes` updates each namespace's recorded usage (its footprint), which the limits
+    // are compared with. An exempt operation skips the checks, but must update the usage too.
     if is_exempt(op) {
         let result = apply(state, op);
         state.measure_changes();
         return result;
     }
 
+    // Nothing may be added to a namespace that doesn't exist or is being deleted.
     check_all_open(state, op)?;
     // Apply the operation to a copy, so that a refusal leaves the state unchanged.
     let mut after = state.clone();
@@ -118,9 +120,9 @@ fn check_new_checkpoints(before: &State, after: &State) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether an operation only carries out what was admitted before, or follows a change of the
-/// nodes. Such an operation can add tasks of daemons and copies of volumes, which no full namespace
-/// may prevent.
+/// Whether an operation skips admission, because it only carries out what was admitted before,
+/// follows a change of the nodes, or recovers from a failure. Such an operation can add tasks of
+/// daemons and copies of volumes, and must succeed even if their namespace is at its limits.
 fn is_exempt(op: &Op) -> bool {
     if let Op::IfMatch { op, .. } = op {
         return is_exempt(op);
@@ -154,6 +156,7 @@ fn is_exempt(op: &Op) -> bool {
 /// Checks the policy's totals and the quota of each namespace that the command has changed, and the
 /// size of the whole cluster's state.
 fn check_totals(before: &State, after: &State) -> Result<(), Refusal> {
+    // A change displays as `KIND/NAME`, from which `of_object` derives the object's namespace.
     let changed: BTreeSet<String> = after.changes().iter().map(Change::to_string).collect();
     let namespaces: BTreeSet<&str> =
         changed.iter().filter_map(|object| namespace::of_object(object)).collect();

@@ -180,7 +180,8 @@ impl<'a> Adoption<'a> {
     fn rebuild_node(&mut self, name: &NodeName, report: &HeldNode) -> Option<Node> {
         let settings = report.assignment.node.clone()?;
         let now_ms = self.new.clock_ms;
-        // The log's record counts only if it has the same overlay IP, which it has claimed.
+        // The log's record of the node is used only if it has the reported overlay IP, in which
+        // case that IP is already claimed. Otherwise the node counts as new, and must claim its IP.
         let known = self.old.node(name).filter(|known| known.overlay_ip == settings.overlay_ip);
         if known.is_none() {
             let is_taken =
@@ -218,6 +219,8 @@ impl<'a> Adoption<'a> {
             taints: settings.taints,
             ..base
         };
+        // Keep the boot ID that the lost log knew, not the current one. If the machine has rebooted
+        // since, the node's next registration then shows that its containers are gone.
         node.info.boot_id = settings.boot_id;
         node.relabel();
 

@@ -27,7 +27,8 @@ pub(super) fn restore(
     let mut subject = checkpoint.subject.clone();
     let Some(workload) = as_workload else { return restore_in_place(state, name, &subject) };
 
-    // Either the request or the checkpoint's own spec may allow it.
+    // The files of the new workload get other device numbers than the original's. Either the
+    // request or the checkpoint's own spec may allow that renumbering.
     subject.spec.migration.allow_file_renumbering |= allow_file_renumbering;
     if checkpoint.stats.had_locks && !subject.spec.migration.allow_file_renumbering {
         let problem = "the task had file locks or open databases, and a copy's files get other \
@@ -49,6 +50,7 @@ fn restore_in_place(
     check_original_task(state, name, subject)?;
     let id = &subject.task;
     let task = state.require_task(id)?;
+    // A task is vacant if no node has the right to run it. It can then be placed without a stop.
     if task.desired == DesiredState::Run && !state.is_vacant(task) {
         tasks::stop(state, id)?;
     }

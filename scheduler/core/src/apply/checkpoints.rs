@@ -69,7 +69,9 @@ fn new_checkpoint(
     let unknown_task = || Refusal::UnknownTask { task: request.task.clone() };
     let subject = subject(state, task, request.base.as_ref()).ok_or_else(unknown_task)?;
 
-    // As in a migration, the time for the freeze comes on top of the timeout.
+    // As in a migration, the timeout covers only the time until the task is frozen, so add the time
+    // that the freeze may take. That is longer if the timeout forces the freeze, because all memory
+    // may then still have to be copied.
     let params = plan.params;
     let may_be_forced = params.on_timeout == OnTimeout::Force;
     let now_ms = state.clock_ms();
@@ -388,8 +390,9 @@ fn collect_garbage(state: &mut State) {
     }
 }
 
-/// Records a checkpoint file that was uploaded to a node. Its task and its secrets are those in the
-/// namespace of its new name, wherever it was taken.
+/// Records a checkpoint file that was uploaded to a node. The checkpoint may have been taken in any
+/// namespace, so its references to its task and its secrets are moved into the namespace of its new
+/// name.
 pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResult {
     let ImportedCheckpoint { node, name, subject, file, stats, needs } = imported;
     state.require_node(node)?;
@@ -403,6 +406,7 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
             ..subject.task
         },
         spec: subject.spec.clone().in_namespace(name.namespace()),
+        // An imported file is always a full checkpoint, never an incremental one.
         base: None,
         ..*subject.clone()
     };

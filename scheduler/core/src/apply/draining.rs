@@ -93,8 +93,9 @@ pub(super) fn drain_within(
     is_shutdown: bool,
 ) -> OpResult {
     let node = state.require_node(name)?;
-    // The next boot uncordons a node that only its shutdown has cordoned. A repeated request finds
-    // the node cordoned by the first one, so it keeps that one's decision.
+    // `ends_at_boot` makes the node's next boot uncordon it, which is right only if the shutdown
+    // alone has cordoned it. A repeated request finds the node already cordoned by the first
+    // request, so it keeps the first request's value.
     let ends_at_boot = match node.drain_deadline {
         Some(earlier) => is_shutdown && earlier.ends_at_boot,
         None => is_shutdown && !node.cordoned,
@@ -111,8 +112,9 @@ pub(super) fn drain_within(
         at_ms = at_ms.min(earlier.at_ms);
     }
 
-    // Only a user's drain keeps the node cordoned afterwards. A shutdown must not, because a
-    // maintenance's own reboot is a shutdown too.
+    // After a user's drain, the node stays cordoned even when its maintenance ends or it boots. A
+    // shutdown must not have that effect, because a maintenance's own reboot is a shutdown too, and
+    // the maintenance would then never uncordon the node.
     if !is_shutdown {
         keep_cordoned(state, name);
     }

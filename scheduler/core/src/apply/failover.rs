@@ -1,5 +1,9 @@
 //! Promotes a volume replica to primary, when the primary's node is lost or when a task's unused
 //! volumes must leave their node.
+//!
+//! A task's volumes form a *group*: they are all on one node, and move together. They belong to the
+//! task's name, its *slot*, and so outlive the task. A *detached* volume has been renamed, so that
+//! its data is kept but no task uses it.
 
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, VolumeReplica};
@@ -38,11 +42,13 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     let primary = state.require_node(&group.first().node)?;
     check_has_ended(state, task, primary).map_err(refuse)?;
 
-    // Unless its node is lost and its lease has expired, the task may have written until now.
+    // The time of the last write tells the user how much data the failover loses. Unless its node
+    // is lost and its lease has expired, the task may have written until now.
     let now_ms = state.clock_ms();
     let last_write_ms = group.last_write_ms().unwrap_or(now_ms).min(now_ms);
 
-    // The machine is off, so even a task without a lease may be placed elsewhere.
+    // A task without a lease normally waits for its lost node, which may still run it. If an
+    // operator has declared the machine off, release the task so that it can be placed elsewhere.
     if primary.off {
         state.epoch_grants_mut().release(task);
     }
@@ -60,12 +66,13 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
 /// Checks that a task can no longer write to its volumes on `primary`. The error tells the user
 /// what to do.
 fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), String> {
+    // Nothing can write if the task doesn't exist, or is vacant: no node has the right to run it.
     let Some(task) = state.task(id).filter(|task| !state.is_vacant(task)) else { return Ok(()) };
     let name = &primary.name;
     let is_down =
         matches!(task.observed.phase, TaskPhase::Failed | TaskPhase::BackOff | TaskPhase::Exited);
-    // A ready node's report counts only if the node is still sending heartbeats. For a lost node,
-    // an operator must have declared the machine off.
+    // `is_down` comes from the node's last report, which may be outdated if the node is silent
+    // (misses heartbeats). For a lost node, an operator must have declared the machine off.
     let has_ended = if primary.is_ready() { is_down && !primary.silent } else { primary.off };
 
     // A task is fenced while it has an undecided migration, whose target may yet run it.
@@ -127,7 +134,7 @@ fn forget_copies_on(state: &mut State, node: &NodeName) {
 /// are complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in
 /// case it comes back. `last_write_ms` is the latest time at which the task may have written.
 fn recover_volumes(state: &mut State, slot: &TaskId, last_write_ms: u64) {
-    // A migration may be writing to the replica.
+    // Abort any migration of the task, because it may be writing to the replica that is promoted.
     if let Some(task) = state.task(slot).cloned() {
         abort_of_task(state, &task, "the task's volumes are failing over");
     }
@@ -135,19 +142,20 @@ fn recover_volumes(state: &mut State, slot: &TaskId, last_write_ms: u64) {
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
     let mut volumes = group.to_vec();
     let lost_node = group.first().node.clone();
-    let Some(complete) = group.complete_replica().cloned() else {
+    let Some(replica) = group.complete_replica().cloned() else {
         // The task gets empty volumes when it is placed again.
         detach_with_warning(state, volumes);
         return;
     };
 
-    let data_loss = describe_data_loss(&complete, last_write_ms);
+    let data_loss = describe_data_loss(&replica, last_write_ms);
     let new_primaries: Vec<Volume> =
-        volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
+        volumes.iter().filter_map(|volume| promoted(volume, &replica)).collect();
 
-    // The old records are kept under new names, without the copies that have become primaries.
+    // Detach the old records, which frees their names for the new primaries. Detaching gives up a
+    // record's replicas, so first remove from it the copy that has become the primary.
     for volume in &mut volumes {
-        forget_copy(volume, &complete.node);
+        forget_copy(volume, &replica.node);
     }
     let detached_ids = detach(state, volumes);
 
@@ -198,6 +206,7 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     let group = existing_group(state, id)?;
     let is_replica_ready =
         group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
+    // The state may have changed since the leader planned this command, so check it again.
     if !is_replica_ready || !group.is_idle() || !group.must_leave() {
         return Err(stale_assumption(format!("volume {id} is ready to leave its node")));
     }
@@ -270,7 +279,8 @@ fn release_primary(state: &mut State, mut volume: Volume) -> Volume {
 }
 
 /// Handles a user's request to move a volume, with the other volumes of its task, to another node.
-/// They must not be in use.
+/// They must not be in use. This only records their destination. [`promote`] completes the move
+/// once a replica there is in sync.
 pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> OpResult {
     let group = existing_group(state, id)?;
     let node = state.require_node(to)?;
@@ -302,6 +312,7 @@ fn check_can_move(
 ) -> Result<(), Refusal> {
     let refuse = |why: String| Err(Refusal::VolumeUnavailable { id: id.clone(), why });
     let to = &target.name;
+    // The volumes of a task that is being stopped are accepted. They move once it has stopped.
     if !group.is_idle() && group.task().is_some_and(|task| task.desired == DesiredState::Run) {
         return refuse(format!(
             "is in use; run `clusterctl migrate {:#} --to {to}` to migrate it with its task, or \

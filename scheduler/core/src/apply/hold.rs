@@ -1,5 +1,8 @@
 //! Puts a cluster whose Raft log has lost entries on hold: all changes are refused until an
 //! operator resumes it. See [`crate::admission`].
+//!
+//! During the hold, each node *reports* its last assignment and its volumes. Resuming *adopts* the
+//! reports: it merges them into the state, to recover what the lost entries had changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -102,8 +105,8 @@ pub(super) fn record_report(state: &mut State, node: &NodeName, report: &HeldNod
     hold.etag = index;
     hold.reports.insert(node.clone(), Arc::new(report));
 
-    // Keep the later of this position and the one already recorded: the log position of a node that
-    // has rebooted may be ahead of its assignment.
+    // `hold.nodes` has the latest lost log position that each node has seen. Never lower it: a node
+    // that has rebooted may have seen a later position than that of the assignment it reports.
     if let Some(seen) = LogPosition::latest([missing_position, hold.nodes.get(node).copied()]) {
         hold.nodes.insert(node.clone(), seen);
     }
@@ -128,8 +131,8 @@ pub(super) fn resume(
         return Err(Refusal::NodesMissing { nodes: name_first_nodes(&missing_nodes) });
     }
 
-    // Adoption needs a state without undecided migrations, so abort all of them. It reopens those
-    // that a node has seen committed.
+    // Adoption needs a state without undecided migrations, so abort all of them. `adopt` then
+    // reopens any migration whose commit a node has seen.
     abort_where(
         state,
         MigrationResult::Cancelled,
@@ -139,14 +142,17 @@ pub(super) fn resume(
 
     let differences = adopt(state);
     state.identity_mut().resume(ignore_missing_nodes);
-    // The lost entries may have used epochs and IDs that this log doesn't know.
+    // The lost entries may have used epochs and IDs that this log doesn't know. Continue in the new
+    // generation's own range, so that none is used twice.
     state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
     // Resuming without a node declares it off, so that its tasks may restart elsewhere.
     for node in &missing_nodes {
         super::nodes::set_off(state, node);
     }
 
+    // The nodes may have changed, and with them where daemon workloads run.
     daemons::reassign_slots(state);
+    // A maintenance in the old log may name machines that have long been done, so pause it.
     super::maintenance::pause_after_hold(state);
     for Difference { object, change } in &differences {
         state.warn(object, "Adopted", change);

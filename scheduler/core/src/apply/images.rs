@@ -15,18 +15,20 @@ pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
     let ImportedImage { node, reference, digest, .. } = imported;
     state.require_node(node)?;
     if state.images().get(reference).is_some_and(|image| image.digest != *digest) {
+        // The name moves to the new content. The old content stays known by its digest.
         untag(state, reference);
     }
 
-    // If the cluster already has this content under this name, it keeps its holders, and no other
-    // namespace is charged for it.
+    // The cluster may already have this content under this name, now or from an earlier import. The
+    // image then keeps the nodes that hold it, and stays charged to the same namespace.
     let pinned = image::pinned(reference, digest);
     let known = state.image(&pinned);
     let charge = known.map_or(&imported.charge, |image| &image.charge).clone();
     let mut holders = known.map(|image| image.holders.clone()).unwrap_or_default();
     holders.insert(node.clone());
 
-    // The image is tagged again, so drop its digest-pinned record.
+    // Content that had lost this name is stored under the key `pinned`. It gets the name back, so
+    // remove that record, if there is one.
     state.remove_image(&pinned);
     state.put_image(Image {
         reference: reference.to_owned(),

@@ -1,4 +1,8 @@
 //! Starts and advances a rolling maintenance. [`crate::maintenance`] decides when.
+//!
+//! The nodes take *turns*, and each turn is a sequence of *steps*. Entering a step starts a new
+//! *attempt*. The leader's changes name the attempt that they were planned for, so that an outdated
+//! change is refused.
 
 use std::collections::BTreeSet;
 
@@ -134,7 +138,8 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     let next_step = if starts_over { MaintenanceStep::Waiting } else { step };
     let mut resumed =
         enter_step(state, Maintenance { phase: MaintenancePhase::Running, ..open }, next_step);
-    // An agent runs a command once per attempt, so keeping the attempt keeps it from running again.
+    // `enter_step` has started a new attempt, and an agent runs a command once per attempt. After a
+    // mere pause, go back to the old attempt, so that the command doesn't run again.
     if !has_failed && !starts_over {
         resumed.attempt = attempt;
     }
@@ -175,6 +180,8 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
 
     match next_step {
         MaintenanceStep::Draining => {
+            // Remember what the step `Returning` needs: whether the node is to stay cordoned, and
+            // which tasks must be ready again.
             running.was_cordoned = node.cordoned;
             let ready = state.tasks_on(&name).filter(|task| task.observed.is_ready());
             running.drained = ready.map(|task| task.id.clone()).collect();
@@ -183,11 +190,13 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
                 node.outage = Some(PlannedOutage { allow_stop: running.spec.allow_stop })
             });
         }
-        // Somebody has uncordoned the node meanwhile, so it may have tasks again.
+        // Somebody has uncordoned the node meanwhile, so it may have tasks again, which the command
+        // or the reboot would disrupt. The error names the assumption that no longer holds.
         MaintenanceStep::Command | MaintenanceStep::Rebooting if !node.draining => {
             return Err(stale_assumption(format!("{name} is drained")));
         }
         MaintenanceStep::Returning => return_to_service(state, &running),
+        // Remember the boot ID, because a different one will show that the node has rebooted.
         MaintenanceStep::Rebooting => running.boot_id = node.info.boot_id,
         MaintenanceStep::Waiting
         | MaintenanceStep::Connections

@@ -47,8 +47,9 @@ fn apply_milestone(
         }
         (Side::Source, Milestone::Frozen) => mark_frozen(state, migration),
         (Side::Target, Milestone::Restored) => {
-            // The source's report may still be on its way, and a group that waits for other members
-            // needs its deadline.
+            // The target's report can overtake the source's report of `Frozen`. Mark the migration
+            // frozen anyway, because that sets the freeze's deadline, which limits how long a
+            // migration group waits for its other members.
             if migration.phase < MigrationPhase::Frozen {
                 mark_frozen(state, migration);
             }
@@ -147,16 +148,21 @@ fn may_commit(state: &State, migration: &Migration) -> bool {
 
 /// Commits a migration: transfers ownership of the task to the target node. From this Raft log
 /// entry on, the source must never thaw its frozen copy of the task.
+///
+/// The caller must have checked [`may_commit`], so the task exists and the migration is `Restored`.
 fn commit(state: &mut State, mut migration: Migration) {
     let Some(task) = state.task(&migration.task).cloned() else { return };
     if !migration.advance(MigrationPhase::Committed, state.clock_ms()) {
         return;
     }
 
-    // An earlier migration of the task may still wait for its target.
+    // An earlier, committed migration of the task may still wait for a report from its target. That
+    // node loses the task now, so stop waiting for it.
     cancel_target_work(state, &task.id);
     super::failover::move_volumes_to_target(state, &migration);
 
+    // The target owns the task at a new fencing epoch. Record that epoch with the node loss policy
+    // and the lease under which the target will run the task.
     let epoch = migration.epoch.next();
     let workload = state.workload(&task.id.workload);
     let policy = workload.map_or(NodeLossPolicy::Wait, |workload| workload.spec.node_loss());

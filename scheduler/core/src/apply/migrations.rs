@@ -117,6 +117,7 @@ fn put_requested(state: &mut State, new: NewMigration<'_>) -> Result<(), Refusal
         deadline_ms: None,
         progress_bytes: 0,
     };
+    // Give the target a copy of each volume to receive into, and reserve its disk space.
     volume_bases::claim(state, &migration);
     state.put_migration(migration);
 
@@ -132,8 +133,9 @@ fn put_requested(state: &mut State, new: NewMigration<'_>) -> Result<(), Refusal
     Ok(())
 }
 
-/// Starts a queued migration or migration group. Its timeout runs from now. `limits` has each of
-/// its nodes' maximum number of concurrent migrations, and `link_limit` that between two nodes.
+/// Starts a queued migration or migration group, whose timeout runs from now. `limits` has the
+/// maximum number of concurrent migrations for each node involved, and `link_limit` the maximum
+/// between two nodes. Refused as stale if the migration can no longer start within them.
 pub(super) fn reserve(
     state: &mut State,
     id: MigrationId,

@@ -18,7 +18,9 @@ pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
     Err(Refusal::invalid("metadata.name", problem))
 }
 
-/// Stops an old template from publishing the ports that other workloads have now.
+/// Stops `template` from publishing the ports that a workload other than `name` publishes now, and
+/// emits a warning event. This is for an old template that a rollback or a checkpoint brings back,
+/// so that a conflict over a port doesn't make that operation fail.
 pub(super) fn unpublish_taken_ports(
     state: &mut State,
     name: &WorkloadName,

@@ -13,7 +13,7 @@ use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
 
-/// Marks a node as permanently shut down. The planner removes it later.
+/// Marks a node as permanently shut down. The planner removes it later, with [`remove`].
 ///
 /// Without `force`, refuses a node that is still ready, or whose tasks or volumes would be lost.
 pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResult {
@@ -22,6 +22,8 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
         return Err(Refusal::NodeReady { node: name.clone() });
     }
 
+    // `node.off` means that an operator has asserted that the machine runs nothing. Only then can a
+    // task fail over to its volume replicas without loss.
     let mut tasks_at_risk = owned_tasks(state, name);
     tasks_at_risk.retain(|task| loses_something(state, task, node.off));
     if !force && !tasks_at_risk.is_empty() {
@@ -43,6 +45,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
             node.cordoned = true;
             node.deleting = true;
         });
+        // Daemon workloads have one task per eligible node, so they must follow the change.
         daemons::reassign_slots(state);
         state.info(name, "Deleting", "node is marked as permanently shut down");
     }
@@ -75,9 +78,12 @@ fn owned_tasks(state: &State, name: &NodeName) -> Vec<TaskId> {
 pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     let node = state.require_node(name)?.clone();
     if !state.is_removable(&node) {
+        // The text names what held when the planner proposed the removal, and no longer does.
         return Err(stale_assumption(format!("{name} is deleted and lost")));
     }
 
+    // The node will never run its tasks again, so allow them to be placed elsewhere, even those
+    // that have no lease to expire.
     for task in owned_tasks(state, name) {
         state.epoch_grants_mut().release(&task);
     }

@@ -121,10 +121,12 @@ fn ready_again(old: &Node, info: &NodeInfo, now_ms: u64) -> Node {
         unprobed: old.unprobed || has_rebooted,
         ..old.clone()
     };
+    // `info` has only the labels that the agent reports, so apply the users' changes again.
     node.relabel();
 
     if has_rebooted || was_lost {
-        // The machine may have been repaired, which its probes need time to show.
+        // The machine may have been repaired, but its probes need time to show that. Reset the age
+        // of each fault, so that the old fault doesn't evict the node's tasks in the meantime.
         for fault in node.faults.values_mut() {
             fault.since_ms = now_ms;
         }
@@ -133,7 +135,8 @@ fn ready_again(old: &Node, info: &NodeInfo, now_ms: u64) -> Node {
     node
 }
 
-/// Counts a restart for each task that a reboot has ended, so that none stays ready.
+/// Records an event for a node's reboot, and moves the tasks that the reboot has ended back to
+/// `Preparing`, with one more restart. They would otherwise count as ready until the agent reports.
 fn record_reboot(state: &mut State, node: &Node) {
     let interrupted: Vec<TaskId> = state
         .tasks_on(&node.name)
@@ -301,6 +304,7 @@ fn mark_unknown(state: &mut State, name: &NodeName) {
     }
 }
 
+/// Records an agent's warnings as events, each on the task that it names or else on the node.
 pub(super) fn record_warnings(
     state: &mut State,
     name: &NodeName,
@@ -395,7 +399,8 @@ pub(super) fn taint(
     Ok(Reply::Done)
 }
 
-/// Records which of a node's probes fail, with an event for each change.
+/// Records which of a node's probes fail, with an event for each change. The probe of a network
+/// link that no IP pool uses is irrelevant: its fault is recorded, but causes no event.
 pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &ProbeFailures) {
     let Some(old_faults) = state.node(name).map(|node| node.faults.clone()) else { return };
 
@@ -424,7 +429,8 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
         node.unprobed = false;
     });
 
-    // Whether tasks are reachable depends on the overlay network, so watchers must look again.
+    // Whether tasks count as reachable depends on the overlay probe, although their records don't
+    // change. If that probe has failed or recovered, have API watches render the tasks again.
     if old_faults.contains_key(&NodeProbe::Overlay) != failures.contains_key(&NodeProbe::Overlay) {
         state.announce_tasks_on(name);
         announce_isolation(state);

@@ -66,8 +66,9 @@ fn apply_task_report(state: &mut State, node: &NodeName, report: &TaskReport) {
         return;
     }
 
-    // A pending restore is complete once the task runs. But if the task is to stop, a user has
-    // requested the restore since the task started, and it stays pending for the next epoch.
+    // `task.restore` names a checkpoint to start from, and is cleared once the task runs. But a
+    // task that is to stop still runs its old processes: a user has requested the restore since it
+    // started, so the restore stays pending for the next epoch.
     let is_running = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
     let restored_from = if is_running { task.restore.clone() } else { None };
 
@@ -89,7 +90,7 @@ fn apply_task_report(state: &mut State, node: &NodeName, report: &TaskReport) {
         }
     });
 
-    volumes::observe(state, &report.task);
+    volumes::mark_used_if_started(state, &report.task);
     if let Some(name) = restored_from {
         let message = format!("from checkpoint {name}");
         state.info(&report.task, "Restored", message);

@@ -54,7 +54,8 @@ fn find_blocker(state: &State, task: &Task) -> Option<RestartBlocker> {
         return Some(RestartBlocker::NodeLost { node: node.clone() });
     }
 
-    // A task always starts at the current revision, which may be the reason for the pause.
+    // A task always starts at the workload's current revision. The rollout may have been paused
+    // because that revision is broken, so a restart must not update the task to it.
     let is_paused = workload.rollout.is_some_and(|rollout| rollout.paused);
     if is_paused && task.revision != workload.revision {
         return Some(RestartBlocker::RolloutPaused { revision: workload.revision });

@@ -30,7 +30,8 @@ pub(super) fn put_revision(
     add_to_history(&mut new, revision, record);
     state.put_workload(new);
 
-    // A restart has the same template, but is meant to replace the tasks.
+    // Tasks that already run the new revision's template are kept, and move to that revision. A
+    // restart skips this, because its purpose is to replace tasks whose template is unchanged.
     if origin != RevisionOrigin::Restart {
         adopt_matching_tasks(state, &name, revision);
     }

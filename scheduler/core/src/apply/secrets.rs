@@ -53,7 +53,8 @@ pub(super) fn put(state: &mut State, request: &SecretWrite) -> OpResult {
         PutMode::Merge => old.clone(),
     };
 
-    // A value that is written again unchanged keeps the time of its last change.
+    // A value that is written again unchanged keeps the time of its last change. Encryption is
+    // deterministic, so equal ciphertexts mean equal values.
     for (key, value) in given {
         let changed_ms = match old.get(key) {
             Some(previous) if previous.ciphertext == value.ciphertext => previous.changed_ms,
@@ -72,6 +73,8 @@ pub(super) fn put(state: &mut State, request: &SecretWrite) -> OpResult {
     state.info(&id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
 
     let effects = propagate_change(state, &SecretChange { id, old: &old, new: &new }, deferred);
+    // A secret keeps its old values while templates refer to them. The propagation may have removed
+    // the last such references.
     state.prune_previous_values(id);
     Ok(Reply::Secret { change, effects })
 }
@@ -149,7 +152,8 @@ fn propagate_change(
             effects.push(format!("workload/{name} receives the updated files without a restart"));
         }
 
-        // A workload that is about to be applied gets one revision for both changes.
+        // Skip a workload whose manifest is about to be applied, by the client (`deferred`) or by
+        // the transaction in progress (`is_upcoming`). It then gets one revision for both changes.
         if deferred.contains(name) || state.is_upcoming(name) {
             continue;
         }

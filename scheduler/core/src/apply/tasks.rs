@@ -75,6 +75,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let task = state.require_task(id)?.clone();
     let workload = state.require_workload(&id.workload)?;
     if !state.is_waiting(&task) || task.suspended.is_some() {
+        // The refusal states the planner's assumption, which no longer holds.
         return Err(stale_assumption(format!("task {id} is waiting for placement")));
     }
 
@@ -105,6 +106,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
 
     // Give the task and its volumes to the node.
     state.epoch_grants_mut().assign(id, placed.epoch, spec.node_loss(), spec.lease_ms());
+    // The task has a new owner, so its earlier migrations must stop waiting for their targets.
     cancel_target_work(state, id);
     volumes::place(state, &placed, &spec.template, node);
     state.put_task(placed);

@@ -18,7 +18,8 @@ use crate::state::{Claim, State};
 /// Applies all steps, also those after a refused one, so that the user learns of all problems at
 /// once. That is safe because `state` is a copy, which the caller discards after a refusal.
 pub(super) fn apply(state: &mut State, steps: &[Op]) -> OpResult {
-    // A step may refer to a workload that a later step applies.
+    // A step may refer to a workload that a later step applies. Announce those workloads for the
+    // duration of the transaction, so that such a reference isn't refused.
     state.set_upcoming(steps.iter().filter_map(Op::applied_workload).cloned().collect());
 
     let mut replies = Vec::new();
@@ -30,6 +31,8 @@ pub(super) fn apply(state: &mut State, steps: &[Op]) -> OpResult {
             Ok(reply) => replies.push(reply),
             Err(refusal) => refusals.push((index, refusal)),
         }
+        // A step that changes a secret rewrites the workloads that use it. Limit how much is
+        // rewritten repeatedly, or a transaction could take quadratic time.
         workload_rewrites.count_and_check_limit(state, &state.changes()[first_new_change..])?;
     }
 

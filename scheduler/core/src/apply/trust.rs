@@ -1,4 +1,7 @@
 //! Admits, approves and revokes machines, and rotates the cluster key. See [`crate::trust`].
+//!
+//! A node's *enrollment* binds its name to a key, and records the labels, addresses and capacity
+//! that the node is allowed to have. Its *claims* are the ones that its agent reports.
 
 use dray_model::NodeName;
 use dray_model::secret::SealedValue;
@@ -74,6 +77,7 @@ fn join(state: &mut State, token_id: &str, node: &NodeName, key: &str) -> Result
     check_not_revoked(state, node, key)?;
 
     if let Some(used_by) = &token.used_by {
+        // A machine may repeat the request with which it has used the token up.
         if is_repeated_join(state, used_by, node, key) {
             return Ok(());
         }
@@ -129,14 +133,19 @@ fn enroll(
         None => node_exists,
         Some(holder) if holder.key == key => false,
         Some(holder) => {
-            if holder.idle_since_ms.is_none() && state.is_ready(node) {
+            // An enrollment is idle before its machine first connects, and once its node is
+            // deleted.
+            let is_working = holder.idle_since_ms.is_none() && state.is_ready(node);
+            if is_working {
                 return Err(TrustError::NameInUse { node: node.clone() });
             }
-            // A machine makes its first claims when it connects.
+            // A machine that has joined keeps its name even before it connects and gets a node. It
+            // has no claims until then.
             let has_yet_to_connect = holder.claims.is_none();
             node_exists || has_yet_to_connect
         }
     };
+    // If the token has a name, `join` has already checked that it is this one.
     if is_taken && token.node.is_none() {
         return Err(TrustError::NameKnown { node: node.clone() });
     }
@@ -163,8 +172,9 @@ fn next_scheduler_id(state: &mut State) -> u64 {
 /// Records the labels, addresses and capacity that a connecting node claims to have. Its first
 /// claims are allowed. Later ones that go beyond them cause a warning, and need a user's approval.
 ///
-/// A key that hasn't joined was certified by somebody who has the cluster key, or has joined after
-/// the backup that the cluster was restored from. Its first claims are allowed too.
+/// `key` may not be enrolled, although the cluster's CA has certified it: somebody who has the
+/// cluster key made the certificate, or the node joined after the backup that the cluster was
+/// restored from. Such a key is enrolled here, and its first claims are allowed too.
 fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Result<(), TrustError> {
     check_not_revoked(state, node, key)?;
     let old = state.trust().nodes.get(node).cloned();
@@ -176,10 +186,11 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
         );
     }
 
-    // What was allowed for another key doesn't carry over.
-    let same_key = old.filter(|old| old.key == key);
-    let unapproved_before = same_key.as_ref().and_then(Enrollment::unapproved);
-    let (allowed_labels, allowed_machine) = match same_key {
+    // What was allowed for another key doesn't carry over. A node that has just joined has its
+    // token's labels but no `machine` (addresses and capacity), so it gets the one that it claims.
+    let enrollment = old.filter(|old| old.key == key);
+    let unapproved_before = enrollment.as_ref().and_then(Enrollment::unapproved);
+    let (allowed_labels, allowed_machine) = match enrollment {
         Some(old) => (old.labels, old.machine.unwrap_or_else(|| claims.machine.clone())),
         None => (claims.labels.clone(), claims.machine.clone()),
     };
@@ -229,6 +240,8 @@ fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Resul
         .nodes
         .insert(name.clone(), Enrollment { labels, machine: Some(machine), ..old });
 
+    // Give the node its claimed labels and capacity at once. That overwrites the users' label
+    // changes, so apply those again. The new labels may change which daemons run on the node.
     if let Some(mut node) = state.node(name).cloned() {
         claims.clone().write_to(&mut node.info);
         node.relabel();

@@ -42,10 +42,11 @@ pub(super) fn record(
     volumes: &BTreeMap<VolumeDir, StoredVolume>,
 ) -> OpResult {
     state.require_node(node)?;
-    // Volumes of a slot that arrived on the node together form one consistency group and share a
-    // number.
+    // A detached volume's name ends in a number, as in `data.1`. Volumes of one task that arrived
+    // on the node together are consistent with each other, so they get the same number.
     let mut number_by_group = BTreeMap::new();
     for (dir, StoredVolume { size_bytes, modified_ms }) in unknown(state, node, volumes) {
+        // The directory's name tells which task and volume it was created for.
         let Some(original_id) = dir.first_id() else { continue };
         // The part after `@` names the placement or migration that brought the copy to the node.
         let arrival = dir.as_str().rsplit('@').next().unwrap_or_default().to_owned();
@@ -69,6 +70,7 @@ pub(super) fn record(
         let node = node.clone();
         let created_ms = state.clock_ms();
         state.put_volume(Volume {
+            // The volume may hold data, so its node must never replace it with an empty one.
             used: true,
             ..Volume::new(id, node, dir, size_bytes, created_ms)
         });

@@ -92,8 +92,8 @@ pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> O
     let current_origin = old.revisions.get(&old.revision).map(|known| known.origin);
     let to = match (to, current_origin) {
         (Some(to), _) => to,
-        // The failed update has been undone automatically. Going back further takes an explicit
-        // revision.
+        // The current revision is itself the automatic rollback of a failed update, so the undo has
+        // already happened. To go back further, the user must name a revision.
         (None, Some(RevisionOrigin::Rollback { to })) => {
             return Err(Refusal::AlreadyRolledBack { name: name.clone(), to });
         }

@@ -66,6 +66,7 @@ pub(super) fn check_expandable(
         let node_growth = growth_by_node.entry(volume.node.clone()).or_default();
         *node_growth = node_growth.saturating_add(growth);
 
+        // If the volume's node has been deleted, there is no free space to check against.
         let free = state.node(&volume.node).map_or(u64::MAX, |node| state.free(node).disk_bytes);
         let is_migrating = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
         let field = format!("{field}.size");

@@ -20,6 +20,8 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
     let group = existing_group(state, id)?;
     let can_hold = state.is_ready(node) && state.node(node).is_some_and(|node| group.fits(node));
     let is_already_there = group.replica_node() == Some(node) || group.first().node == *node;
+    // The planner has checked both, so a failure means that the state has changed since. The
+    // message states the assumption that no longer holds.
     if is_already_there || !can_hold {
         return Err(stale_assumption(format!("volume {id} can be replicated to {node}")));
     }
@@ -51,6 +53,8 @@ fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
         if is_complete && retired_replica.is_none() {
             retired_replica = Some(replica);
         } else {
+            // This copy is no longer a replica. It is deleted, unless the volume may soon move to
+            // its node, where it would shorten the transfer.
             keep_or_discard(state, &mut volume, replica.node, replica.dir);
         }
     }
@@ -151,6 +155,7 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
                     record_snapshot(state, volume, replica);
                 }
             }
+            // A replica that is in sync lacks nothing, so a failure to update it is ignored.
             ReplicationOutcome::Failed { reason } if volume.node == *node && !replica.in_sync => {
                 let volume = volume.clone();
                 set_error(state, volume, reason);

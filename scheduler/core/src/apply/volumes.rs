@@ -6,6 +6,10 @@
 //!                   |
 //!                   '-> detached: the slot continues without it; it is kept under another name
 //! ```
+//!
+//! A *slot* is a task's ID, which its volumes keep when the task is replaced. A detached volume's
+//! name ends in a *number*, as in `data.1`. Volumes that belong together get the same number, so
+//! that they can be attached together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,8 +104,8 @@ pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
 /// Stores the records of one task's volumes without their replicas. The replica of a volume on an
 /// unreachable node may be the only remaining data, so it is kept as a separate volume.
 pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
-    // Replicas with the same node and snapshot time are consistent with each other, so they are
-    // grouped, and get the same number.
+    // Replicas with the same node and snapshot time are consistent with each other. Each such group
+    // becomes a set of detached volumes with one number, so that a user can attach it as a whole.
     let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
     for mut volume in volumes {
         if !state.is_ready(&volume.node) {
@@ -161,7 +165,7 @@ pub(super) fn free_number(state: &State, slot: &TaskId) -> u32 {
 }
 
 /// Marks a task's volumes as used once its node reports that the task has started.
-pub(super) fn observe(state: &mut State, task: &TaskId) {
+pub(super) fn mark_used_if_started(state: &mut State, task: &TaskId) {
     let has_run = state.task(task).is_some_and(has_run);
     let new = state.carried_volumes(task).filter(|volume| has_run && !volume.used);
     for volume in new.cloned().collect::<Vec<_>>() {
@@ -240,25 +244,28 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
     let Some(first) = imported.first() else { return Ok(Reply::Done) };
     let slot = &first.id.task;
 
-    // The node may have returned the directories of an earlier attempt of the same request. They
-    // may also be recorded as found volumes, if its agent has reconnected since it stored them.
-    let existing_record = |volume: &ImportedVolume| {
+    // Some of the directories may already be recorded as volumes, and must not be recorded twice.
+    // Either an earlier attempt of this request recorded them, or the agent has reconnected since
+    // it stored them, and they were recorded as found volumes (unknown volumes on a node's disk).
+    let record_of = |volume: &ImportedVolume| {
         state.volumes().records().values().find(|known| known.dir == volume.dir)
     };
-    let recorded = imported.iter().find_map(existing_record);
-    let recorded_number = recorded.and_then(|known| known.id.number()?.parse::<u32>().ok());
-    let unrecorded: Vec<_> =
-        imported.iter().filter(|volume| existing_record(volume).is_none()).collect();
+    let first_record = imported.iter().find_map(record_of);
+    let recorded_number = first_record.and_then(|known| known.id.number()?.parse::<u32>().ok());
+    let unrecorded: Vec<_> = imported.iter().filter(|volume| record_of(volume).is_none()).collect();
 
-    // A directory that is known, but not as a volume, has become a copy or is about to be removed.
+    // If the state knows a directory, but not as a volume, then the imported volume has since been
+    // moved (leaving a replica or base) or deleted. Refuse to record it as a volume again.
     let dirs_in_use = known_dirs(state, node);
     if unrecorded.iter().any(|volume| dirs_in_use.contains(&volume.dir)) {
         return Err(stale_assumption("the imported volumes haven't been deleted or moved".into()));
     }
 
+    // The volumes stay together: either all get their requested names, or all are detached.
     let keeps_names = unrecorded.len() == imported.len()
         && !imported.iter().any(|volume| is_taken(state, slot, &volume.id, node));
-    // Detached volumes share one number, if possible that of the ones which are already recorded.
+    // Detached volumes share one number. Reuse the number of the already recorded volumes, unless
+    // one of the resulting names is taken.
     let is_unused_number = |number: &u32| {
         unrecorded.iter().all(|volume| state.volume(&volume.id.detached(*number)).is_none())
     };
@@ -336,7 +343,8 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
         state.put_volume(Volume { id: new_id, ..volume });
     }
 
-    // The replaced volumes take the old names. If those are detached, they aren't replicated.
+    // Each replaced volume now has the former name of the volume that replaced it. If that is a
+    // detached name, drop the volume's replicas, because detached volumes aren't replicated.
     if id.is_detached() {
         put_without_replicas(state, replaced);
     } else {
@@ -366,8 +374,9 @@ fn plan_swaps(state: &State, id: &VolumeId, to: &VolumeId) -> Result<Vec<Swap>, 
     Ok(swaps)
 }
 
-/// Refuses one of `all_swaps` if either of its volumes is in use, if the attached one is on a
-/// deleted node, or if a task would end up with volumes on two nodes.
+/// Refuses `swap` if the attached volume or the one that it replaces is in use, if the attached
+/// volume is on a deleted node, or if a task would end up with volumes on two nodes. `all_swaps`
+/// are all swaps of the same command, including `swap`.
 fn check_swap(state: &State, swap: &Swap, all_swaps: &[Swap]) -> Result<(), Refusal> {
     let attached = &swap.volume;
     let replaced = state.volume(&swap.new_id);
@@ -402,7 +411,9 @@ fn check_unused(state: &State, volume: &Volume) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses to give a task a volume on another node than the volumes that the task keeps.
+/// Refuses to give `task` the volume `arriving` if the task keeps a volume on a different node,
+/// because a task runs only where all its volumes are. The task keeps those of its volumes that
+/// take part in none of the `swaps`.
 fn check_same_node(
     state: &State,
     swaps: &[Swap],

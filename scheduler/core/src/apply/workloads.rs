@@ -222,6 +222,7 @@ pub(super) fn put_new(
         revisions: BTreeMap::new(),
         daemon_slots: BTreeMap::new(),
         runs: BTreeMap::new(),
+        // A cron schedule counts as processed up to now, so that no earlier run is made up for.
         scheduled_ms: if spec.cron.is_some() { state.clock_ms() } else { 0 },
         service_ip: if spec.kind.is_job() { None } else { state.allocate_service_ip(name) },
     };
@@ -232,6 +233,7 @@ pub(super) fn put_new(
             let daemon_slots = assign_slots(state, &workload);
             state.put_workload(Workload { daemon_slots, ..workload });
         }
+        // Storing a job also starts its first run.
         WorkloadKind::Job => put_run(state, workload),
     }
 
@@ -295,6 +297,7 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     } else {
         put_next_revision(state, &old, new, RevisionOrigin::Apply);
     }
+    // A daemon has one task per eligible node, and the new spec may change which are eligible.
     reassign_slots_of(state, name);
 
     state.info(name, "Updated", message);
@@ -459,12 +462,16 @@ fn delayed_effect_warnings(
         );
     }
 
+    // The effective lease, `lease_ms`, also changes when a default does, for example with the
+    // number of replicas. Warn only if the user has changed the `lease` field.
     if old.lease != new.lease && old.lease_ms() > new.lease_ms() {
         warnings.push(
             "the shorter lease applies to each task from its next placement or migration".into(),
         );
     }
 
+    // An unchanged template creates no revision, so the tasks keep the image content to which the
+    // current revision is pinned, even if the image's name now refers to other content.
     if old.template == new.template {
         for image in changed_images(state, name, &new.template) {
             warnings.push(format!(

@@ -19,6 +19,8 @@ pub struct CheckpointAssignments(
 impl CheckpointAssignments {
     /// Computes from the replicated state which checkpoints each node must take or keep.
     pub fn of(state: &State) -> CheckpointAssignments {
+        // A checkpoint's *holders* are the nodes that have its file now. Its *keepers* also include
+        // the nodes that have been chosen to hold the file, and must still fetch it.
         let keepers = keepers(state);
         let no_nodes = BTreeSet::new();
 

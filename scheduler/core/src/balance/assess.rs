@@ -49,7 +49,8 @@ pub(super) fn assess_node(planner: &Planner<'_>, node: &Node) -> Option<NodeAsse
     })
 }
 
-/// Assesses a task on `node`, after `planner` has run all passes.
+/// Returns what the balancer does with a task on `node`, and the costs and benefits of migrating
+/// it. `planner` must have finished planning its round.
 pub(super) fn assess_task<'a>(
     planner: &mut Planner<'a>,
     task: &'a Task,
@@ -58,7 +59,7 @@ pub(super) fn assess_task<'a>(
     let loads = planner.snapshot.loads();
     let decision = decision(planner, task);
     let tradeoff = match &decision {
-        // Without a target, the best node is weighed.
+        // No migration is planned, so show what one to the best node would cost and gain.
         Decision::Stays => tradeoff(planner, task, node, None),
         Decision::Planned { target } => {
             // The planner's loads already include this migration, so weigh it with a new planner.

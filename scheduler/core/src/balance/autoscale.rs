@@ -45,7 +45,8 @@ impl Autoscaler {
     /// until the usage has stayed low for the policy's delay, unless the workload exceeds
     /// `maxReplicas`. A workload with zero replicas isn't autoscaled.
     pub(super) fn plan(&mut self, state: &State, loads: &ClusterLoad, now_ms: u64) -> Vec<Op> {
-        // A delay goes on only if this round stores it again.
+        // The loop puts back only the scale-downs that are still waiting. So a workload whose usage
+        // has recovered loses its entry, and its delay starts over the next time.
         let earlier_scale_downs = std::mem::take(&mut self.scale_downs);
         let mut ops = Vec::new();
         for workload in state.workloads().values().filter(|w| w.spec.replicas > 0 && !w.deleting) {
@@ -57,6 +58,8 @@ impl Autoscaler {
             if replicas < current && current <= policy.max_replicas {
                 let new = DelayedScaleDown { since_ms: now_ms, replicas };
                 let mut delayed = earlier_scale_downs.get(&workload.name).copied().unwrap_or(new);
+                // Scale down only to the highest count that was needed during the delay, so that a
+                // brief dip in usage doesn't decide the result.
                 delayed.replicas = delayed.replicas.max(replicas).min(current);
 
                 let waited_ms = now_ms.saturating_sub(delayed.since_ms);

@@ -1,5 +1,9 @@
 //! Frees capacity for pending tasks: by migrating other tasks if possible, otherwise by preempting
 //! lower-priority tasks.
+//!
+//! The balancer plans in periodic *rounds*, and the functions here only add to a round's plan. They
+//! try out each option on a copy of the planner (a *trial*), which replaces the planner if the
+//! option is chosen.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -55,7 +59,8 @@ fn make_room(planner: &mut Planner<'_>, pending: &Task, constraints: &Constraint
     let nodes = candidate_nodes(planner, constraints);
     let waited_ms = planner.now_ms.saturating_sub(pending.observed.since_ms);
 
-    // Migrations that are only suggested won't free any capacity, so a preemption comes first.
+    // In a mode in which the balancer only suggests migrations, they never start and free no
+    // capacity. A task that has waited long enough then preempts even if a migration would help.
     if planner.only_suggests()
         && waited_ms >= PREEMPTION_DELAY_MS
         && let Some(preempting) = with_preemption(planner, pending, constraints, &nodes)
@@ -65,11 +70,13 @@ fn make_room(planner: &mut Planner<'_>, pending: &Task, constraints: &Constraint
     }
 
     let fits = try_fit_by_migration(planner, pending, constraints, &nodes);
+    // If migrations are only suggested, preemption has already been considered above.
     if fits || planner.only_suggests() {
         return;
     }
 
-    // In a large cluster each round tries different nodes, so wait for more rounds to fail.
+    // Preempt only once migrations have had a fair chance. If this round couldn't try all candidate
+    // nodes, later rounds try other ones, so the task waits longer before it preempts.
     let tried_all_nodes = !planner.is_done() && nodes.len() <= NODES_TRIED;
     let delay_ms = if tried_all_nodes { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS };
     if waited_ms >= delay_ms {
@@ -77,28 +84,32 @@ fn make_room(planner: &mut Planner<'_>, pending: &Task, constraints: &Constraint
     }
 }
 
-/// Makes room for a pending task by preempting others, unless a migration that the balancer would
-/// normally defer achieves the same. Any migration is preferable to a preemption.
+/// Makes room for a pending task by preempting others, after the ordinary search for migrations has
+/// failed. Any migration is preferable to a preemption, so this first repeats the search with the
+/// tasks that the balancer normally leaves alone for a while: those in a rolling update, and those
+/// that have migrated recently.
 fn migrate_or_preempt<'a>(
     planner: &mut Planner<'a>,
     pending: &Task,
     constraints: &Constraints,
     nodes: &[&'a Node],
 ) {
-    let Some(preempting) = with_preemption(planner, pending, constraints, nodes) else { return };
-    // Search again, with a new search budget, and ignoring what merely defers a migration.
-    let mut migrating = planner.clone();
-    migrating.is_last_resort = true;
-    migrating.search_budget = SEARCH_BUDGET / 2;
+    let Some(preemption_plan) = with_preemption(planner, pending, constraints, nodes) else {
+        return;
+    };
+    // The failed search may have used up the search budget, so this one gets its own.
+    let mut migration_plan = planner.clone();
+    migration_plan.is_last_resort = true;
+    migration_plan.search_budget = SEARCH_BUDGET / 2;
 
-    if !try_fit_by_migration(&mut migrating, pending, constraints, nodes) {
-        *planner = preempting;
+    if !try_fit_by_migration(&mut migration_plan, pending, constraints, nodes) {
+        *planner = preemption_plan;
         return;
     }
 
     // Migrations would do. If one of them has just failed and may not be retried yet, plan nothing:
     // waiting for the retry is better than preempting.
-    let must_await_retry = migrating
+    let must_await_retry = migration_plan
         .displaced
         .difference(&planner.displaced)
         .filter_map(|id| planner.state.task(id)?.migration_history.urgent_retry_ms())
@@ -107,10 +118,11 @@ fn migrate_or_preempt<'a>(
         return;
     }
 
-    // Keep the migrations, but not the exceptions under which they were found.
-    migrating.is_last_resort = false;
-    migrating.search_budget = migrating.search_budget.min(planner.search_budget);
-    *planner = migrating;
+    // Adopt the plan with the migrations. The rest of the round must follow the ordinary rules
+    // again, and must not gain from the extra search budget.
+    migration_plan.is_last_resort = false;
+    migration_plan.search_budget = migration_plan.search_budget.min(planner.search_budget);
+    *planner = migration_plan;
 }
 
 /// Reserves the capacity that is already being freed, by preemptions or other departures, for the
@@ -125,8 +137,9 @@ fn reserve_for_pending_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Co
     for workload in by_priority(state) {
         let mut answered: Vec<TaskRequirements> = Vec::new();
         for (task, needs) in tasks_to_place(state, workload).take(PENDING_TASKS_MAX) {
-            // Once a task that is tied to no node fits now or fits nowhere, that holds for all such
-            // tasks with the same requirements.
+            // A task is tied to a node if it is pinned to it, or if tasks were preempted there for
+            // it (the nominated node). Once an untied task fits now or fits nowhere, that holds for
+            // all untied tasks with the same requirements, so those are skipped.
             let is_untied = needs.pinned.is_none() && task.nominated_node.is_none();
             if is_untied && answered.iter().any(|sibling| needs.equals_sibling(sibling)) {
                 continue;
@@ -333,7 +346,9 @@ impl Preemptor<'_> {
 /// Removes tasks from a node until the pending task fits, then reserves the capacity for it.
 ///
 /// `try_remove` plans one task's departure, and returns whether it could. The result is false if
-/// the task can't be made to fit, and also if it fits without any removal.
+/// the task can't be made to fit with at most `DISPLACED_MAX` removals. It is also false if the
+/// task fits without any removal, because then there is nothing to plan. After a false result, the
+/// caller must discard `planner`, which may hold some of the changes.
 fn vacate<'a>(
     planner: &mut Planner<'a>,
     constraints: &Constraints,
@@ -349,10 +364,11 @@ fn vacate<'a>(
             Err(blocker) => blocker,
         };
 
-        let mut tasks = displaceable(&planner.snapshot, constraints, node, &blocker);
-        tasks.retain(|task| !planner.displaced.contains(&task.id));
-        // `any` stops at the first success, so only one task leaves.
-        let has_removed_one = tasks.into_iter().any(|task| try_remove(planner, task));
+        let mut candidates = displaceable(&planner.snapshot, constraints, node, &blocker);
+        candidates.retain(|task| !planner.displaced.contains(&task.id));
+        // `any` stops at the first success, so only one task leaves before the node is checked
+        // again.
+        let has_removed_one = candidates.into_iter().any(|task| try_remove(planner, task));
         if !has_removed_one {
             return false;
         }

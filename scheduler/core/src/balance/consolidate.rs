@@ -98,8 +98,8 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
     false
 }
 
-/// Returns the tasks that keep a node in use, largest first. `None` if one of them can't migrate or
-/// a task is migrating to the node.
+/// Returns the tasks that keep a node in use, by descending CPU demand. Returns `None` if one of
+/// them can't migrate or has too short a usage history, or if a task is migrating to the node.
 fn tasks_if_all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
     let state = planner.state;
     let is_target = planner.plan.migrations.iter().any(|planned| planned.target == node.name)
@@ -124,8 +124,9 @@ fn tasks_if_all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option
     Some(tasks)
 }
 
-/// Plans the migration of a node's `tasks` to `remaining_nodes`. Returns false if one can't
-/// migrate, or if the migrations cost more than keeping the node in use.
+/// Plans the migration of `tasks` from `source` to `remaining_nodes`. Returns false if one can't
+/// migrate, or if the migrations cost more than keeping `source` in use. The plan may then have
+/// some of the migrations, so call this within [`Planner::attempt`], which discards them.
 fn try_empty<'a>(
     planner: &mut Planner<'a>,
     source: &Node,
@@ -133,10 +134,13 @@ fn try_empty<'a>(
     tasks: &[&'a Task],
     remaining_nodes: &[&'a Node],
 ) -> bool {
+    // Emptying the node saves its rent, which has to pay for all of the migrations.
     let mut rent_left = NODE_RENT * source_cores;
 
     for &task in tasks {
         let Ok(constraints) = planner.check_migratable(task) else { return false };
+        // `cheapest_target` only compares the loads of most nodes, and checks few against the
+        // constraints, so each node is charged a fraction of an examination.
         planner.spend_search_budget(remaining_nodes.len() / 8);
         let Some(target) = cheapest_target(planner, &constraints, source, remaining_nodes) else {
             return false;
@@ -195,6 +199,8 @@ fn cheapest_target<'a>(
         by_cost.then(other.utilization_permille.cmp(&one.utilization_permille))
     });
 
+    // Of the soft rule penalty, compare only the part that matters more than load: the user's
+    // rules, and whether the node already runs a task of the same workload.
     let source_penalty = constraints.soft_rule_penalty(snapshot, source).outranking_load();
     targets.into_iter().find(|target| {
         constraints.soft_rule_penalty(snapshot, target.node).outranking_load() <= source_penalty

@@ -59,6 +59,7 @@ fn with_margin(amount: u64, unit: u64) -> u64 {
 /// Explains a task's placement, and why the balancer will or won't migrate it.
 pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64) -> Explanation {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
+    // A vacant task is waiting to be placed, even if its record still names its last node.
     let node = if state.is_vacant(task) { None } else { state.node_of(task) };
     let assessed = node.and_then(|node| assess_node(&planner, node));
 
@@ -89,6 +90,7 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
     }
 
     lines.extend(balancer_mode_note(&planner));
+    // `lines` are for people. The two assessments have the numbers behind them, for programs.
     Explanation { lines, node: assessed, tasks }
 }
 
@@ -140,6 +142,7 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
     }
 
     lines.extend(balancer_mode_note(&planner));
+    // `lines` are for people. The two assessments have the numbers behind them, for programs.
     Explanation { lines, node: assessed, tasks }
 }
 

@@ -197,8 +197,8 @@ impl<'a> Planner<'a> {
         let (constraints, policy, source) =
             migration_constraints(&self.snapshot, request).map_err(|why| why.to_string())?;
         check_preflight(task).map_err(|why| why.to_string())?;
-        // Resolving a topology spread has visited every node. Other constraints cost a small, fixed
-        // amount of the search budget.
+        // Charge the search budget for `migration_constraints`. It visits every node if the task
+        // has a topology spread, and otherwise takes a small, fixed effort.
         self.spend_search_budget(if constraints.has_topology_spread() {
             self.state.nodes().len()
         } else {
@@ -232,8 +232,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Checks that nothing defers a task's migration: another step of this plan, a rolling update,
-    /// or its recent migrations. If the alternative is a preemption, only the first counts, until
-    /// too many attempts have failed.
+    /// or its recent migrations.
+    ///
+    /// If the task would otherwise be preempted (`is_last_resort`), a rolling update and recent
+    /// migrations are ignored, unless too many attempts to migrate it have already failed.
     fn check_not_deferred(&self, task: &Task) -> Result<(), String> {
         let history = task.migration_history;
         let now_ms = self.now_ms;

@@ -1,5 +1,9 @@
 //! Relieves CPU and memory contention: repeatedly plans the best migration off the most contended
 //! node, as long as the reduction in contention cost exceeds the migration's own cost.
+//!
+//! A node's *contention cost* and a migration's own cost, its *price*, are both in cores of unmet
+//! demand. *Relief* is the reduction on the source, and *gain* is what remains of it after the
+//! price and the added contention on the target.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -214,6 +218,7 @@ fn search_migration<'a, 'c>(
 
     for batch in targets.chunks(TARGET_BATCH_SIZE) {
         let migrations = gainful_migrations(planner, source_load, candidates, batch);
+        // The budget is in examined nodes. Each migration to check counts as a quarter of a node.
         planner.spend_search_budget(TARGET_BATCH_SIZE + migrations.len() / 4);
 
         for migration in migrations {
@@ -229,11 +234,13 @@ fn search_migration<'a, 'c>(
     None
 }
 
-/// Returns the migratable tasks whose departure would lower the node's contention cost the most.
+/// Returns the migratable tasks to consider for relieving `source`: those whose departure would
+/// help the most, and a few that would help the least.
 fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> Vec<Candidate<'a>> {
     let mut helping = helpful_departures(planner, source, load);
 
-    // Small tasks fit where large ones don't, so after the largest come the smallest.
+    // The list starts with the largest relief. Those tasks may be too large for every target, so
+    // reverse the rest of the list, to consider the smallest tasks next.
     if let Some(rest) = helping.get_mut(CANDIDATE_TASKS..) {
         rest.reverse();
     }
@@ -262,6 +269,7 @@ fn helpful_departures<'a>(
 ) -> Vec<(&'a Task, Demand, f32)> {
     let mut helping = Vec::new();
     for task in planner.state.tasks_on(&source.name) {
+        // Skip a task that the plan already migrates or preempts.
         if planner.displaced.contains(&task.id) {
             continue;
         }
@@ -295,6 +303,8 @@ fn gainful_migrations<'a, 'c>(
         }
 
         for candidate in candidates {
+            // `candidate.relief` is already net of the migration's price, except for copying
+            // volumes, which depends on the target.
             let added_cost = target_load.added_cost(&candidate.demand, source_load);
             let volume_price =
                 planner.volume_price(&candidate.constraints, &target.name, source_load.cores);
@@ -320,7 +330,9 @@ fn accepts_load(target: &NodeLoad, source: &NodeLoad) -> bool {
     !target.is_saturated || source.is_short_of_memory()
 }
 
-/// Whether the task may migrate to the target.
+/// Whether the task may migrate to the target. Required placement rules always apply. Preferences,
+/// such as spread, also outrank load, unless the source node is short of memory and risks an OOM
+/// kill.
 fn is_admissible(
     planner: &Planner<'_>,
     source: &Node,
@@ -423,11 +435,13 @@ pub(super) fn explain_no_relief(
         return format!("{name} has too little contention to justify a migration{when}");
     }
 
+    // During the balancer's quiet hours, only a memory shortage causes migrations.
     if planner.is_quiet && !load.is_short_of_memory() {
         return "CPU contention causes no migrations at the moment".into();
     }
 
-    // The target isn't known yet, so this covers only the task's own node.
+    // First weigh the migration without a target. If the relief on the source doesn't even cover
+    // the price, no target can make the migration worthwhile.
     let Tradeoff { relief, price, .. } = weigh(planner, task, constraints, &load, None);
     if relief <= price {
         return format!(

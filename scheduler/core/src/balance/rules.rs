@@ -182,8 +182,8 @@ fn has_soft_rules(template: &Template) -> bool {
     template.affinity.preferred().next().is_some() || !template.topology_spread.is_empty()
 }
 
-/// Plans one migration for a workload, trying its worst-placed tasks first. Returns whether a
-/// migration was planned.
+/// Plans one migration that makes a workload meet its soft placement rules better, trying its
+/// worst-placed tasks first. Returns whether a migration was planned.
 fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
 
@@ -191,11 +191,13 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
         .filter(|(task, _)| is_settled(planner, task))
         .filter(|(_, node)| planner.is_below_migration_limit(&node.name))
         .collect();
+    // The budget bounds the work of one balancing round, so charge it for scoring these tasks.
     planner.spend_search_budget(tasks.len() / 2);
 
     let needs = TaskRequirements::of_spec(&workload.spec);
     let rules = Constraints::new(&planner.snapshot, &workload.name, needs);
-    // Tasks on the same node have the same alternatives, so only one of them is kept.
+    // Sort the tasks by their node's penalty, the worst first, and then by their remaining backoff.
+    // Tasks on the same node have the same alternatives, so repeats of a node are dropped.
     tasks.sort_by_cached_key(|(task, node)| {
         let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
         (Reverse(rules.soft_rule_penalty(&planner.snapshot, node)), backoff_ms, &node.name)
@@ -240,10 +242,11 @@ fn improve_task<'a>(
 }
 
 /// Finds a node that meets the task's soft placement rules (preferred nodes and spread) better than
-/// its current one. User-defined rules outrank load, but the default spread across nodes never
-/// selects a contended node.
+/// its current one, and returns it with its penalty. `here` is the penalty of the current node, and
+/// a lower penalty is better.
 ///
-/// `here` is the penalty of the current node.
+/// The user's rules justify a move even to a contended node. The default spread, which keeps a
+/// workload's tasks on different nodes, only justifies a move to an uncontended one.
 fn better_node<'a>(
     planner: &Planner<'a>,
     ranking: &Ranking<'a>,
@@ -257,8 +260,8 @@ fn better_node<'a>(
         }
 
         let there = constraints.soft_rule_penalty(&planner.snapshot, node);
-        // The ranking has these rules before load, so the search ends at the first node that is
-        // worse by them.
+        // The ranking is sorted by this part of the penalty first, and by load only after that.
+        // Once a node is worse in this part than the current node, all the remaining ones are too.
         if there.outranking_load() > here.outranking_load() {
             break;
         }
@@ -266,16 +269,19 @@ fn better_node<'a>(
             continue;
         }
 
-        // Stay well below a memory shortage, because relieving one would break the rule again.
+        // Skip a node that the task would bring close to a memory shortage. The balancer would
+        // relieve the shortage by migrating a task away, which would break the rule again.
         let load_with_task =
             planner.snapshot.load(&node.name).map(|load| load.with(&constraints.demand));
         let has_memory = load_with_task.is_none_or(|load| load.memory_share() <= COST_KNEE);
 
         // Compare by the user's rules alone, leaving out the default spread (`siblings`).
-        let meets_rules_better =
+        let meets_user_rules_better =
             (there.unmet_preferences, there.in_domains) < (here.unmet_preferences, here.in_domains);
         let is_calm = load_with_task.is_none_or(|load| is_uncontended(planner, &load));
-        if has_memory && (meets_rules_better || (is_calm && may_spread_to(planner, node, there))) {
+        if has_memory
+            && (meets_user_rules_better || (is_calm && may_spread_to(planner, node, there)))
+        {
             return Some((node, there));
         }
     }

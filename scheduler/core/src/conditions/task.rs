@@ -86,7 +86,8 @@ fn ready(state: &State, task: &Task) -> Condition {
         return Condition::met(READY, status(task), "");
     }
 
-    // The task's last report says that it is ready, so only its node can explain why it isn't.
+    // If the node is unreachable, the task's last report may still say that it is ready. That
+    // status would explain nothing, so give the node as the reason.
     if state.node_of(task).is_some_and(|node| !node.is_reachable()) && task.observed.is_ready() {
         return Condition::unmet(
             READY,

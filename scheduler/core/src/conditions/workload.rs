@@ -56,8 +56,8 @@ impl<'a> WorkloadView<'a> {
         if self.workload.rollout.is_some() {
             return Condition::unmet(READY, "RollingOut", self.rollout_progress());
         }
-        // Excused are the tasks that have completed and, once one task of a daemon is ready, those
-        // of its tasks that lack a node.
+        // Don't wait for tasks that have completed. Once one task of a daemon is ready, also don't
+        // wait for those whose nodes are lost or full. Both kinds count as excused.
         if self.ready_count() + self.excused_count() < self.wanted() {
             return Condition::unmet(READY, "TasksNotReady", self.progress());
         }
@@ -78,6 +78,7 @@ impl<'a> WorkloadView<'a> {
             return Condition::unmet(READY, "Stabilizing", "started; checking that it stays ready");
         }
 
+        // "OthersReady" means that all tasks but the excused ones are ready.
         let reason = if self.ready_count() == self.wanted() { "AllReady" } else { "OthersReady" };
         Condition::met(READY, reason, self.progress())
     }

@@ -78,6 +78,7 @@ fn decode_position(bytes: &[u8; POSITION_BYTES]) -> LogPosition {
 /// histories differ, the follower stops and keeps its data intact.
 pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
     let kind = message.get_msg_type();
+    // This name is for the fatal errors below, which only a message from the leader can cause.
     let leader = message.from;
     let is_from_leader = message.term >= own.term
         && matches!(
@@ -85,8 +86,9 @@ pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message)
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
 
-    // Only the voter that is further ahead can detect a fork. If this one is, its log must contain
-    // the sender's position.
+    // Only the voter that is further ahead can detect a fork. If this voter has applied at least as
+    // much as the sender, its log must contain the sender's position. Otherwise the logs have
+    // forked: stop if the sender is the leader, and else tell the sender about the fork.
     let contains = |position: &LogPosition| own.identity.check_contains(Some(position)).is_ok();
     let applied_index = own.identity.position().map_or(0, |position| position.index);
     if header.sender.index <= applied_index && !contains(&header.sender) {
@@ -94,13 +96,15 @@ pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message)
         return if is_from_leader { Verdict::Stop(forked) } else { Verdict::Dispute };
     }
 
-    // If the sender is further ahead, it disputes a position that this log contains.
+    // If the sender is further ahead, it has made the check above, and reports a position of this
+    // voter that its own log lacks. That proves a fork if this log still contains the position.
     if let Some(disputed) = header.disputed.filter(contains) {
         let forked = FatalError::Forked { leader, index: disputed.index };
         return if is_from_leader { Verdict::Stop(forked) } else { Verdict::Ignore };
     }
 
-    // A heartbeat's commit index is never beyond what its receiver has acknowledged.
+    // A heartbeat's commit index is never beyond what its receiver has acknowledged. So if this log
+    // is shorter, it has lost entries.
     if is_from_leader && kind == MessageType::MsgHeartbeat && message.commit > own.last_index {
         return Verdict::Stop(FatalError::LostEntries {
             leader,
@@ -109,8 +113,9 @@ pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message)
         });
     }
 
-    // A follower has committed more than this leader ever had. The leader's first command will
-    // reveal the fork to the follower.
+    // A follower acknowledges entries beyond the end of this leader's log, so the logs have forked.
+    // Keep that message from Raft. The follower will detect the fork and stop once this leader has
+    // applied its first command.
     if kind == MessageType::MsgAppendResponse
         && message.term == own.term
         && message.index > own.last_index

@@ -39,8 +39,9 @@ impl RaftReplica {
         // An invalid change may be proposed, because the state machine refuses it with the reason.
         let Ok(remaining) = self.state.members().with(change) else { return Ok(()) };
 
-        // The remaining voters must have a quorum. The requester's list of `unavailable` ones isn't
-        // enough to tell, because it may reach voters that the leader doesn't.
+        // Refuse a removal after which the reachable voters wouldn't be a quorum. The requester
+        // lists the voters that it finds `unavailable`, but it may reach some that the leader
+        // doesn't. So a voter also counts only if the leader is replicating to it.
         let reachable_voters: Vec<u64> = remaining
             .voters()
             .filter(|id| !unavailable.contains(id) && self.replicated_index(*id).is_some())

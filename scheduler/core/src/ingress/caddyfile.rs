@@ -96,6 +96,7 @@ impl Site<'_> {
     pub fn render(&self, pem_path: &str) -> String {
         let host = self.host;
         let mut text = match self.tls() {
+            // A certificate from a secret takes precedence over the TLS mode.
             _ if self.tls_secret().is_some() => {
                 format!("https://{host} {{\n\ttls {pem_path} {pem_path}\n")
             }
@@ -108,7 +109,9 @@ impl Site<'_> {
             let prefix = prefix(route);
             let body = indented(&handler(workload, route, self.state.cidr().resolver()), 2);
 
-            // Caddy keeps the order of matchers that have two paths.
+            // Match the prefix itself and everything below it. The routes are sorted longest path
+            // first, and Caddy doesn't reorder matchers that have two paths, so the most specific
+            // route wins.
             let exact = if prefix.is_empty() { "/" } else { prefix };
             let _ = write!(
                 text,
@@ -149,10 +152,13 @@ pub fn has_its_backends(state: &State, section: &str) -> bool {
 
 /// Renders what a route does with a request.
 ///
-/// Caddy asks DNS for the ready tasks, so that a task's start or stop needs no reload. If there is
-/// none, it tries the service IP until one is ready. It does so too while the agent restarts,
-/// because a query over TCP is then refused at once. Without `stream_close_delay`, a reload would
-/// close every WebSocket. A task that is frozen or cut off delays a request by `dial_timeout`.
+/// Caddy asks DNS for the ready tasks (`dynamic a`), so that a task's start or stop needs no
+/// reload. If no task is ready, Caddy falls back to the service IP, and retries until one is. The
+/// fallback also applies while the agent, which answers the queries, restarts. They use TCP so that
+/// they are then refused at once.
+///
+/// Without `stream_close_delay`, a reload would close every WebSocket. A task that is frozen or cut
+/// off delays a request by `dial_timeout`.
 fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> String {
     let mut text = format!("{}\n", route.directives);
     if route.strip_prefix && !prefix(route).is_empty() {

@@ -14,13 +14,16 @@ use crate::witness::WITNESS_COUNT;
 /// pseudo-random order.
 pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
     let witness_sets = state.witnesses();
+    // In a cluster of two nodes, a draining one is excused from being a witness: its reboot would
+    // leave the other without a majority.
     let excused = excused(state);
     let is_fit = |node: &Node| node.is_ready() && !node.deleting && Some(&node.name) != excused;
     let retained: Vec<&NodeName> =
         witness_sets.current().filter(|name| state.node(name).is_some_and(is_fit)).collect();
     let is_complete =
         retained.len() == WITNESS_COUNT && witness_sets.current().count() == WITNESS_COUNT;
-    // `is_full` means that too many earlier sets are still in use to add another.
+    // A complete set needs no change. And while too many earlier sets are still in use (`is_full`),
+    // no new one can be added.
     if is_complete || witness_sets.is_full() {
         return None;
     }

@@ -45,7 +45,7 @@ struct LastReport {
 impl Metrics {
     /// Records a node's resource usage report, along with the usage histories that its agent has
     /// kept. Returns the histories of tasks that have migrated to the node, for its agent to keep
-    /// from now on.
+    /// from now on. A report that follows the node's previous one too closely is dropped.
     pub fn record(
         &mut self,
         state: &State,
@@ -56,7 +56,9 @@ impl Metrics {
         let name = &node.name;
         let capacity = node.info.capacity;
         let mut migrated_here = UsageHistories::default();
-        if self.nodes.get(name).is_some_and(|last| now_ms < last.at_ms + REPORT_GAP_MS) {
+        let is_too_soon =
+            self.nodes.get(name).is_some_and(|last| now_ms < last.at_ms + REPORT_GAP_MS);
+        if is_too_soon {
             return migrated_here;
         }
 
@@ -82,6 +84,7 @@ impl Metrics {
             }
         }
 
+        // `other` is the usage of the node's processes that belong to no task.
         let mut non_task_history = match self.nodes.remove(name) {
             Some(last) => last.other,
             None => initial_history(remembered.other, capacity, now_ms),

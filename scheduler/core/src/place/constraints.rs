@@ -112,18 +112,18 @@ impl Constraints {
         let mut domains = BTreeMap::<&String, (u64, bool)>::new();
         for node in snapshot.state().ready_nodes() {
             let Some(value) = node.info.labels.get(&rule.key) else { continue };
-            let (count, is_open) = domains.entry(value).or_default();
+            let (count, has_eligible_node) = domains.entry(value).or_default();
             *count += self.count_other_tasks(
                 snapshot,
                 &node.name,
                 &self.workload,
                 Horizon::AfterDepartures,
             );
-            *is_open = *is_open
+            *has_eligible_node = *has_eligible_node
                 || (node.is_schedulable() && check_node_matches(&self.needs, node).is_ok());
         }
 
-        domains.retain(|_, (_, is_open)| *is_open);
+        domains.retain(|_, (_, has_eligible_node)| *has_eligible_node);
         domains.into_iter().map(|(value, (count, _))| (value.clone(), count)).collect()
     }
 
@@ -199,7 +199,8 @@ impl Constraints {
         node: &Node,
         when: Horizon,
     ) -> Result<(), PlacementBlocker> {
-        // A lost node is reported as lost below, rather than by the probes that it last reported.
+        // Refuse a node whose health probes report a fault that affects the task. A lost node's
+        // probe results are stale, so skip them, and let `check_feasible_with` report it as lost.
         if node.is_ready() {
             self.check_probes(snapshot, node)?;
         }
@@ -208,12 +209,14 @@ impl Constraints {
         self.check_device_numbers(node)?;
         self.check_counted_resources(snapshot, node, when)?;
 
-        // A pinned task starts on its node regardless of neighbors, and migrates from there.
+        // A pinned task has only one node to start on, so the rules about the other tasks there
+        // (its neighbors) don't block it. It can migrate to a better node afterwards.
         if self.needs.pinned.is_none() {
             self.check_neighbors(snapshot, node, when)?;
         }
 
-        // Only a migrating task runs already, so that its memory has been measured.
+        // Check the memory that is really in use too. That is possible only for a migrating task,
+        // which runs already, so its memory has been measured.
         let is_migrating = self.needs.source_node.is_some();
         if is_migrating {
             self.check_memory_in_use(snapshot, node)?;

@@ -1,8 +1,8 @@
 //! Plans a drain that has a deadline: the order of the tasks, and how each leaves.
 //!
-//! The highest priority goes first, and within a priority the smallest task, which saves the most
-//! tasks. Each is given the time that those after it don't need, and is then frozen or switched to
-//! post-copy.
+//! The highest priority goes first, and within a priority the smallest task, so that as many tasks
+//! as possible leave in time. Each task may pre-copy for the time that those after it don't need,
+//! and is then frozen or switched to post-copy. A [`TimeSlot`] holds the plan for one task.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -44,7 +44,8 @@ impl TimeSlot<'_> {
     }
 }
 
-/// Returns the slots of a drain without a deadline.
+/// Returns a slot for each task, with its estimated transfer time and no time limit. That is the
+/// whole plan of a drain without a deadline, and the starting point of [`schedule`].
 pub(super) fn unlimited<'a>(
     snapshot: &ClusterSnapshot<'a>,
     tasks: Vec<&'a Task>,
@@ -173,7 +174,8 @@ fn allows_postcopy(policy: &MigrationPolicy) -> bool {
 }
 
 /// Estimates how many bytes a task's migration sends, and how long one pass over them takes.
-/// Without a `target`, assumes the node that lacks the least of the volumes, and a typical link.
+/// Without a `target`, assumes a typical link, and the node that already has the most of the task's
+/// volume data.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub(super) fn estimate(
     snapshot: &ClusterSnapshot<'_>,

@@ -81,7 +81,8 @@ impl Departure {
     }
 }
 
-/// Simulates a whole drain, with the same order and target choices as a real drain.
+/// Simulates a whole drain, with the same order and target choices as a real drain. The plan lists
+/// everything by task name, including volumes and checkpoints that leave without a running task.
 pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPlan {
     let state = snapshot.state();
     let mut plan = DrainPlan::default();
@@ -92,11 +93,13 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
             Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
         }
     }
+    // A task that leaves by a checkpoint counts as leaving until another node has the file.
     for checkpoint in checkpoints_to_copy(state, node) {
         plan.leaving.push(checkpoint.subject.task.clone());
     }
 
     let rates = LinkRates::of(state);
+    // A time slot is one running task's turn in the drain, with its share of the deadline.
     for slot in time_slots(&snapshot, node, state.clock_ms()) {
         let task = slot.task.id.clone();
         match simulate_departure(&mut snapshot, &slot) {
@@ -119,7 +122,7 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
     plan.blocked.sort_by(|one, other| one.task.cmp(&other.task));
     plan.leaving.sort();
 
-    // A slot can appear more than once if it has detached volumes.
+    // A task's name can appear more than once, because its detached volumes leave separately.
     plan.leaving.dedup();
     plan
 }
@@ -244,7 +247,10 @@ fn simulate_departure(
     }
 }
 
-/// Decides how a task leaves its node now, and returns the node that has room for it.
+/// Decides how a task leaves its node now, and returns the node that has room for it. In order of
+/// preference, the task migrates, waits for other tasks to make room for its migration, or falls
+/// back to a restart or a stop. `slot` is the task's turn in the drain, which is *late* if a
+/// migration would miss the drain's deadline.
 ///
 /// # Errors
 /// The reason why the task can't migrate, if it has no other way.
@@ -267,8 +273,8 @@ pub(crate) fn departure(
         return Err(refusal);
     }
 
-    // Making room keeps the task's memory, so it is preferred to a restart or a stop. But it
-    // changes the snapshot, so the fallback is decided first.
+    // Making room keeps the task's memory, so it is preferred to a restart or a stop. But the
+    // search for room changes the snapshot, so compute the fallback before it.
     let fallback = match restart_target(snapshot, task) {
         Some(target) => Some((Departure::Restart(refusal.to_string()), target)),
         None => stop_for_maintenance(state, task, &refusal),

@@ -129,6 +129,8 @@ pub(crate) fn migration_constraints<'a>(
         source: source.info.capabilities.clone(),
         precopy: matches!(policy.mode, MigrationMode::PreCopy | MigrationMode::PostCopy),
     };
+    // A task with a CPU baseline uses only that baseline's features, so the target needn't have the
+    // source's other ones.
     restore.source.cpu_features.limit_to(template.cpu_baseline);
 
     let mut needs = TaskRequirements::to_migrate(state, task, template, restore);
@@ -178,8 +180,9 @@ pub(crate) fn check_migrations(
         };
         let feasible =
             check_migration(&snapshot, MigrationRequest { task: id, target, overrides })?;
-        // The leader found no target for this task. That is refused only after the check above,
-        // whose error says why.
+        // With `Chosen`, a missing target means that the leader found none for this task. Refuse
+        // that only after the check above, because its error says why no node fits. If the check
+        // has passed, the state has changed since the leader chose.
         if matches!(selection, TargetSelection::Chosen(_)) && target.is_none() {
             return Err(Refusal::Stale { what: format!("no node can run {id}") });
         }

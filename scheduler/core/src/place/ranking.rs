@@ -122,6 +122,8 @@ fn score<'a>(
     let reserved =
         snapshot.reserved(name, Horizon::Now).plus(Reservation::of_requests(needs.amounts));
     let mut load_permille = reserved.permille(node.info.allocatable());
+    // If the node has reported its usage, also estimate the contention that the task would add (its
+    // *cost*, in CPU cores), and use the utilization if it exceeds the reservations.
     let mut added_cost = 0;
     if let Some(before) = snapshot.load(name) {
         let after = before.with(&constraints.demand);

@@ -22,7 +22,8 @@ pub(crate) enum Replacement {
     MakeRoom(Room),
 }
 
-/// Decides how to replace a task with one of its workload's current revision.
+/// Decides the next step in replacing a running task with its *successor*, a task of the workload's
+/// current revision. The task is stopped only if the successor has a way to start.
 ///
 /// # Errors
 /// Why no node could run the new task.
@@ -60,8 +61,9 @@ pub(crate) fn replacement(
         });
     }
 
-    // Other tasks must leave. Migrations are started now, but a preemption is left to the
-    // successor, once it is pending.
+    // The successor fits only if other tasks leave a node. If migrating them is enough, do that
+    // while the task still runs. If some must be preempted (`victims`), only stop the task: its
+    // successor preempts them once it is pending.
     match Room::find(&mut without_task, task, &constraints) {
         Some(room) if room.victims.is_empty() => Ok(Replacement::MakeRoom(room)),
         Some(room) => Ok(Replacement::Stop(room.node)),
@@ -82,20 +84,22 @@ pub(crate) fn start_constraints(
     Constraints::new(snapshot, &task.id.workload, needs)
 }
 
-/// Returns another node on which a task could start if its volumes were there, preferring their
-/// replica's.
+/// Returns another node on which a task could start if its volumes were there. Prefers the node to
+/// which the volumes are already moving, or else the node that has their replica.
 pub(crate) fn volume_destination(
     snapshot: &ClusterSnapshot<'_>,
     task: &Task,
     spec: &WorkloadSpec,
 ) -> Option<NodeName> {
     let state = snapshot.state();
+    // A daemon's task belongs to its node.
     if state.is_daemon_task(task) {
         return None;
     }
 
     let group = VolumeGroup::of_slot(state, &task.id)?;
     let volume = group.first();
+    // A lost node can't send the volumes anywhere.
     if !state.is_ready(&volume.node) {
         return None;
     }

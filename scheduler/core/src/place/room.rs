@@ -25,7 +25,8 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    /// Searches for room by migrations alone, and then also by preempting lower priorities.
+    /// Finds a node on which `task` fits once other tasks have left, and returns which must leave.
+    /// Tries migrations alone first, and then also preempts tasks of a lower priority.
     pub(crate) fn find(
         snapshot: &mut ClusterSnapshot<'_>,
         task: &Task,
@@ -35,6 +36,7 @@ impl Room {
         if snapshot.failed_searches >= FAILED_SEARCHES_MAX {
             return None;
         }
+        // Count the capacity of stopping tasks as free, so that no task is displaced needlessly.
         snapshot.mark_stopping_as_leaving();
 
         let state = snapshot.state();
@@ -95,9 +97,10 @@ impl Room {
         Room { node: node.name.clone(), migrations: Vec::new(), victims: Vec::new() }
     }
 
-    /// Takes tasks off `node`, one at a time, until `task` fits. Each migrates if one can, and
-    /// otherwise one with a priority below `preempt_below` is preempted. Returns `None` if neither
-    /// is possible, or if too many would have to leave.
+    /// Plans which tasks leave `node` so that `task` fits, by taking them off one at a time in
+    /// `trial`, a scratch copy of the cluster. Each step migrates a task if any can migrate, and
+    /// otherwise preempts one with a priority below `preempt_below`. Returns `None` if neither is
+    /// possible, or if too many tasks would have to leave.
     fn vacate(
         mut trial: ClusterSnapshot<'_>,
         task: &Task,
@@ -109,6 +112,7 @@ impl Room {
         let mut budgets = DisruptionBudgets::new(state);
         let mut room = Room::on(node);
 
+        // The extra iteration checks whether the last departure was enough.
         for _ in 0..=DISPLACED_MAX {
             let blocker = match constraints.check(&trial, node, Horizon::AfterDepartures) {
                 Ok(()) => return Some(room),

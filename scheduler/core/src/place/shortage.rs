@@ -24,14 +24,16 @@ pub(crate) fn capacity_warning(
     // For other kinds than services, it is enough that one task fits.
     let wanted = if spec.kind == WorkloadKind::Service { spec.replicas } else { 1 };
 
-    // A running task either frees its resources for its successor, or needs no new place.
+    // Account for the tasks that hold resources on a node. If such a task is replaced, it frees
+    // them for its successor. Otherwise it stays, and one task fewer needs a place.
     let mut to_place = wanted;
     let mut freed = BTreeMap::<&NodeName, ResourceAmounts>::new();
     for task in
         state.tasks_of(name).filter(|task| !state.is_vacant(task) && !state.has_exited(task))
     {
         if replaces && let Some(node) = &task.node {
-            // The replacement task reuses the volumes on this node.
+            // The successor reuses the volumes on this node and needs no new disk space, so all the
+            // disk space that it requires counts as freed.
             let released =
                 ResourceAmounts { disk_bytes: needs.amounts.disk_bytes, ..state.needs(&task.id) };
             let sum = freed.entry(node).or_default();
@@ -150,6 +152,7 @@ fn affinity_warning(
     other: &WorkloadName,
 ) -> Option<String> {
     let Some(workload) = state.workload(other) else {
+        // The transaction in progress may create `other` in a later step.
         if state.expects_workload(other) {
             return None;
         }

@@ -56,6 +56,7 @@ impl<'a> ClusterSnapshot<'a> {
 
     /// Creates a view of the cluster with measured node and task loads, and no planned changes.
     pub fn with_loads(state: &'a State, loads: &'a ClusterLoad) -> ClusterSnapshot<'a> {
+        // Sum up, for each node, the resources reserved by the tasks that are migrating off it.
         let mut leaving = BTreeMap::<_, NodeAllocation>::new();
         for migration in state.migrations().values().filter(|m| m.is_undecided()) {
             if let Some(task) = state.task(&migration.task) {

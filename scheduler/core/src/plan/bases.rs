@@ -25,14 +25,15 @@ pub(super) fn plan_discards(state: &State, now_ms: u64, plan: &mut Plan) {
         }
     }
 
-    // Unused bases reserve no disk space, so they stay only as far as the unreserved space covers
-    // them. The most recently used get it first.
+    // Unused bases reserve no disk space, so they must fit into their node's unreserved space. Hand
+    // that space out to the most recently used bases first, and discard those that don't fit.
     unused.sort_by_key(|(since_ms, ..)| Reverse(*since_ms));
 
     let mut free_bytes_by_node = BTreeMap::new();
     for (since_ms, volume, node) in unused {
         let free_bytes =
             free_bytes_by_node.entry(&node.name).or_insert_with(|| state.free(node).disk_bytes);
+        // A base outlives its lifetime for as long as a rolling maintenance is unfinished.
         let has_expired = now_ms.saturating_sub(since_ms) >= BASE_LIFETIME_MS
             && state.open_maintenance().is_none();
         let discard = Op::DiscardBase { id: volume.id.clone(), node: node.name.clone() };

@@ -22,6 +22,8 @@ const PROGRESSING_ROUNDS_MAX: u32 = 8;
 /// whose source node is lost. Migrations that are already committed or aborted have no deadline,
 /// because it is settled which node owns their task.
 pub(super) fn plan_timeouts(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
+    // The migrations of a group are committed or aborted together, so each group gets at most one
+    // command. A migration without a group is its own only member.
     for members in migration_group::undecided(state) {
         if let Some(orphaned) = members.iter().find(|m| is_source_lost_too_long(state, m, now_ms)) {
             let op =

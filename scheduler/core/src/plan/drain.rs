@@ -3,6 +3,9 @@
 //!
 //! Without a deadline, the largest task goes first, while there is still capacity for it. A task
 //! whose migration fails is retried a few times and then left on the node, unless it may restart.
+//!
+//! A drain lists the tasks that must leave as [`TimeSlot`]s, in the order in which they go. A slot
+//! has the task, its estimated transfer time, and the settings for its migration.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +42,9 @@ pub(super) fn plan_drains<'a>(
     plan: &mut Plan,
 ) {
     let state = snapshot.state();
-    plan_restores(state, plan);
+    // A drain may move a task by stopping it with a checkpoint. Such a task must be restored even
+    // if its node is no longer draining, so this step is outside the loop over the nodes.
+    plan_restores_from_checkpoints(state, plan);
 
     let draining: Vec<&Node> = state.nodes().values().filter(|node| node.draining).collect();
     let in_progress = draining.iter().flat_map(|node| outgoing(state, &node.name)).collect();
@@ -55,7 +60,7 @@ pub(super) fn plan_drains<'a>(
     for node in draining {
         plan_restarts_elsewhere(planner.snapshot, node, plan);
         plan_completion(planner.snapshot, node, plan);
-        plan_takeovers(state, node, plan);
+        plan_aborts_of_user_migrations(state, node, plan);
         planner.plan_departures(node, plan);
     }
 }
@@ -86,7 +91,8 @@ impl<'a> DrainPlanner<'a, '_> {
         let now_ms = self.now_ms;
         let (node_limit, retry_ms) = pace(state, node, self.config);
         let slots = time_slots(self.snapshot, &node.name, now_ms);
-        let mut is_sending_large = slots.iter().any(|slot| fills_link(state, slot));
+        let mut is_sending_large =
+            slots.iter().any(|slot| is_large_and_sent_at_full_speed(state, slot));
 
         for slot in slots {
             let ahead = self.migrations_ahead(&slot.task.id, &node.name);
@@ -104,11 +110,13 @@ impl<'a> DrainPlanner<'a, '_> {
                 continue;
             }
 
+            // Choose between a migration and a fallback. Skip a task that can't leave now.
             let Ok((how, target)) = confirmed_departure(self.snapshot, &slot, now_ms) else {
                 continue;
             };
             if matches!(how, Departure::Migrate | Departure::MakeRoom(_)) {
-                // Large tasks go one at a time, or none might finish.
+                // Large tasks go one at a time. If they shared the node's network link, none of
+                // them might finish.
                 let awaits_link = slot.is_large() && is_sending_large;
                 // A task that misses the deadline anyway must not slow down the others.
                 let yields_to_others = slot.is_late && ahead.on_node > 0;
@@ -121,6 +129,8 @@ impl<'a> DrainPlanner<'a, '_> {
             }
 
             self.budgets.take(slot.task);
+            // Show the departure in the snapshot, so that the next tasks don't count on the same
+            // capacity.
             how.project(self.snapshot, slot.task, &target);
             let reason = MigrationReason::Drain { node: node.name.clone() };
             plan_departure(&slot, how, target, &reason, plan);
@@ -169,14 +179,14 @@ fn pace(state: &State, node: &Node, config: &PlannerConfig) -> (usize, u64) {
 }
 
 /// Whether a large task is being sent at full speed.
-fn fills_link(state: &State, slot: &TimeSlot<'_>) -> bool {
+fn is_large_and_sent_at_full_speed(state: &State, slot: &TimeSlot<'_>) -> bool {
     let migration = slot.task.migration.and_then(|id| state.migration(id));
     slot.is_large()
         && migration.is_some_and(|running| running.params.bandwidth_bytes_per_s.is_none())
 }
 
 /// Aborts the users' migrations that hold up a node's drain, which then starts its own.
-fn plan_takeovers(state: &State, node: &Node, plan: &mut Plan) {
+fn plan_aborts_of_user_migrations(state: &State, node: &Node, plan: &mut Plan) {
     for migration in
         outgoing(state, &node.name).filter(|migration| holds_up_drain(state, node, migration))
     {
@@ -202,7 +212,8 @@ fn holds_up_drain(state: &State, node: &Node, migration: &Migration) -> bool {
         return false;
     }
 
-    // A later request is the user's way to move a task that the drain can't.
+    // A migration that was requested after the drain began may be the user's way to move a task
+    // that the drain can't, so it isn't aborted as readily as an older one.
     let predates_drain = migration
         .history
         .first()
@@ -287,7 +298,7 @@ fn stop_with_event(task: TaskId, message: String) -> Op {
 
 /// Restores the tasks that a drain has stopped with a checkpoint, even if the drain has been
 /// canceled since.
-fn plan_restores(state: &State, plan: &mut Plan) {
+fn plan_restores_from_checkpoints(state: &State, plan: &mut Plan) {
     for checkpoint in state.checkpoints().values().filter(|checkpoint| checkpoint.is_by_drain()) {
         let task = &checkpoint.subject.task;
         let name = &checkpoint.name;

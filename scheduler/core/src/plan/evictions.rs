@@ -69,7 +69,8 @@ fn evict_one<'a>(
     tasks.retain(|task| {
         task.desired == DesiredState::Run && !snapshot.is_leaving(task) && budgets.allows(task)
     });
-    // Each attempt ranks all nodes, so their number is bounded.
+    // Looking for a task's target ranks all nodes, which is costly, so only the first few tasks are
+    // tried.
     tasks.truncate(4 * DISPLACED_MAX);
 
     for task in &tasks {
@@ -81,7 +82,8 @@ fn evict_one<'a>(
         }
     }
 
-    // Only a fault of the node justifies a restart.
+    // No task can migrate. A restart loses the task's memory, which only a failing probe justifies,
+    // and not a shortage of capacity.
     let Some(fault_since_ms) = fault_since_ms else { return };
     for task in &tasks {
         if let Some(stop) = restart_elsewhere(snapshot, task, fault_since_ms) {
@@ -114,7 +116,8 @@ fn restart_elsewhere(
         return None;
     }
 
-    // One at a time, or several tasks would be stopped for the same free capacity.
+    // Wait while another task of this node is stopping. Its replacement has reserved nothing yet,
+    // so several tasks would otherwise be stopped for the same free capacity.
     if state
         .tasks_on(node)
         .any(|other| other.desired == DesiredState::Stop && other.suspended.is_none())
@@ -122,7 +125,8 @@ fn restart_elsewhere(
         return None;
     }
 
-    // A task that has started here again during the fault has failed to move its volumes.
+    // If a task with volumes has started on this node during the fault, an earlier eviction has
+    // stopped it and failed to move the volumes. Don't stop it again for nothing.
     let volume_move_failed = spec.template.has_volumes() && task.observed.since_ms > fault_since_ms;
     let is_allowed = spec.node_loss() == NodeLossPolicy::Restart
         || spec.migration.fallback == MigrationFallback::Restart;
@@ -150,8 +154,9 @@ fn may_migrate_soon(snapshot: &ClusterSnapshot<'_>, task: &Task) -> bool {
         || checkpoints::in_progress(snapshot.state(), &task.id).is_some()
 }
 
-/// Returns the tasks that depend on a failing probe. Tasks stay if most nodes have the
-/// fault, or they would all rush to the first that recovers.
+/// Returns an eviction of the node's tasks that depend on one of its failing probes (the agent's
+/// checks of its machine). No task is evicted if the probe fails on most nodes, or all their tasks
+/// would rush to the first node that recovers.
 fn affected_by_fault<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction<'a>> {
     let state = snapshot.state();
     for (probe, fault) in state.faults_of(node) {

@@ -43,7 +43,8 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     let tasks: Vec<&Task> = state.desired_tasks_of(workload).collect();
 
     let mut run_failure = tasks.iter().find_map(|task| task_failure(state, task, now_ms));
-    // A missed deadline is blamed on the first unfinished task. If there is none, it doesn't count.
+    // A failure names a task, so a missed deadline is blamed on the first unfinished one. Without
+    // an unfinished task, the deadline doesn't fail the run.
     if run_failure.is_none()
         && let Some(unfinished) = tasks.iter().find(|task| !state.is_done(task))
         && let Some(reason) = deadline_failure(workload, run, now_ms)

@@ -76,8 +76,9 @@ fn place_pending<'a>(
 
     let state = snapshot.state();
     let mut unplaced = Vec::new();
-    // Ranking all nodes is costly, so a task passes its ranking on to the next if both have common
-    // requirements, and nothing has outdated it.
+    // Ranking all nodes is costly, so one ranking serves consecutive tasks that have only the
+    // requirements common to the whole workload. Each iteration takes the ranking out of this
+    // variable, and puts it back only if it is still valid.
     let mut reusable_ranking: Option<Ranking<'a>> = None;
     let mut nodes_reranked = 0;
 
@@ -87,6 +88,7 @@ fn place_pending<'a>(
         }
 
         let previous_ranking = reusable_ranking.take();
+        // A task for which others were preempted goes to the node that they are leaving.
         if try_nominated_node(snapshot, task, &needs, plan) {
             continue;
         }
@@ -99,12 +101,14 @@ fn place_pending<'a>(
 
         if let Some(node) = ranking.reserve_best(snapshot) {
             place(task, node, plan);
-            // With a topology spread, each placement changes the scores of the other nodes.
+            // With a topology spread, each placement changes the scores of the other nodes, so the
+            // ranking is dropped. Count the cost of the next one, to bound this pass's time.
             if ranking.constraints.has_topology_spread() {
                 nodes_reranked += state.nodes().len();
                 continue;
             }
         } else {
+            // No node fits. The task may be tied to an unsuitable node by its volumes.
             plan_volume_move(snapshot, workload, task, &ranking.constraints, plan);
             if unplaced.len() < UNPLACED_MAX {
                 unplaced.push(ranking.constraints.clone());
@@ -151,7 +155,8 @@ fn place(task: &Task, node: NodeName, plan: &mut Plan) {
     plan.push_for(&task.id, Op::Place { task: task.id.clone(), node }, reason(task));
 }
 
-/// Moves the volumes of a task that can't start on their node to one where it can.
+/// Plans to move a task's volumes if they tie it to a node where it can't start, and another node
+/// would fit. Does nothing for a task that no volume ties to a node.
 fn plan_volume_move(
     snapshot: &ClusterSnapshot<'_>,
     workload: &Workload,
@@ -163,12 +168,13 @@ fn plan_volume_move(
     let Some(PinnedNode { node, volume: Some(id) }) = &constraints.needs.pinned else { return };
     // A node under maintenance is expected back, so its volumes stay.
     let Some(node) = state.node(node).filter(|node| node.outage.is_none()) else { return };
+    // The volumes also stay if the task will fit once the tasks that are leaving have left.
     let Err(blocker) = constraints.check(snapshot, node, Horizon::AfterDepartures) else { return };
 
     // Give the balancer time to free capacity, or the node to clean up after an earlier migration.
     // Both are quicker than copying the volumes.
-    let may_be_temporary =
-        shortfall(&blocker).is_some() || matches!(blocker, PlacementBlocker::Leftover { .. });
+    let lacks_capacity = shortfall(&blocker).is_some();
+    let may_be_temporary = lacks_capacity || matches!(blocker, PlacementBlocker::Leftover { .. });
     if may_be_temporary
         && snapshot.now_ms() < task.observed.last_transition_ms + VOLUME_MOVE_DELAY_MS
     {

@@ -18,13 +18,17 @@ use crate::state::State;
 /// can no longer start. A *lane* is the queue of one namespace's drains, or of its other
 /// migrations. A *scope* is a node or a link.
 pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
+    // How many migrations are in progress in each scope. The counts are per lane, because a lane
+    // may overtake some migrations, which then don't count against its limits.
     let mut in_progress_by_lane = BTreeMap::new();
-    // The migrations that this pass starts. They count for every lane.
+    // How many migrations this call has started in each scope. They count for every lane.
     let mut admitted: BTreeMap<LimitScope<'_>, u32> = BTreeMap::new();
 
-    // Nodes and links that an earlier migration of the lane is queued for.
+    // The scopes for which an earlier migration of the lane is waiting. Later migrations of that
+    // lane may not use them, so that each lane starts its migrations in request order.
     let mut waited_for_by_lane: BTreeMap<Lane<'_>, BTreeSet<LimitScope<'_>>> = BTreeMap::new();
 
+    // The members of a group start together. A single migration is a group of one.
     for members in queued_groups(state) {
         let Some(first) = members.first() else { continue };
         if let Some(failure) = reason_to_abort(state, &members) {

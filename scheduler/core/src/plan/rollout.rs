@@ -7,8 +7,11 @@
 //!                                                          or pause the update
 //! ```
 //!
-//! With `order: startFirst`, surge tasks run for the duration of the update. They are created
-//! first, and no other task is replaced until they are steady.
+//! A *slot* is the place of one desired task, identified by its ordinal. The task may not exist
+//! yet.
+//!
+//! With `order: startFirst`, extra *surge* tasks run for the duration of the update. They are
+//! created first, and no other task is replaced until they are steady.
 //!
 //! If no earlier revision was working, there is no [`Rollout`]. A running task then counts as
 //! steady, and the update can't fail.
@@ -105,10 +108,13 @@ fn plan_replacement<'a>(
             start_constraints(snapshot, task, &workload.spec).reserve(snapshot, &node);
             plan.push_for(&task.id, stop, reason.to_string());
         }
+        // The successor needs the task's volumes, but fits only on another node. The old task
+        // migrates there first, which takes the volumes along.
         Some(Replacement::Migrate(target)) => {
             snapshot.migrate(task, &target);
             plan.push_migration(&task.id, target, reason);
         }
+        // Other tasks have to leave a node first. A later pass replaces this task.
         Some(Replacement::MakeRoom(room)) => {
             room.project(snapshot);
             plan.push_room(&task.id, room);
@@ -182,7 +188,8 @@ impl<'a> Update<'a> {
             return UpdateAction::Wait;
         }
 
-        // The update skips tasks that have no node to run on.
+        // Skip the tasks that lack a node for reasons unrelated to this update. Waiting for them
+        // would block the update, or fail a revision that works.
         let mut pending_reasons = PendingReasons::new(self.state);
         let (skipped, awaited): (Vec<&Task>, Vec<&Task>) =
             self.state.desired_tasks_of(self.workload).rev().partition(|task| {
@@ -205,9 +212,11 @@ impl<'a> Update<'a> {
             Err(failure) => return UpdateAction::Fail(failure),
         };
 
+        // `awaited_slots` includes the surge tasks, but `progress.steady` doesn't count them.
         let all_are_steady = progress.steady == awaited_slots - self.workload.surge();
         // If tasks were skipped, at least one other must show that the revision works.
         let is_proven = progress.steady > 0 || skipped.is_empty();
+        // Settling ends the `Rollout`, so without one there is nothing to settle.
         if all_are_steady && is_proven && self.workload.rollout.is_some() {
             return UpdateAction::Settle;
         }
@@ -362,8 +371,9 @@ impl<'a> Update<'a> {
 
         let needs_node = self.state.is_vacant(task) && !self.state.is_done(task);
         if needs_node {
-            // The deadline applies only if the task was replaced or is a surge task. Other tasks
-            // without a node say nothing about the revision's health.
+            // Only a task that this update has left without a node can miss the progress deadline:
+            // one that was stopped for its replacement, or a surge task. Other tasks without a node
+            // say nothing about the revision's health.
             let has_deadline = task.observed.phase == TaskPhase::Stopped || self.is_surge(task);
             if has_deadline && let Some(failure) = self.deadline_failure(task) {
                 return SlotStatus::Failed(failure);
@@ -398,10 +408,13 @@ impl<'a> Update<'a> {
                     SlotStatus::Progressing
                 }
             }
-            // Failures from before the user resumed the update don't count.
+            // A crash fails the update only if it came after `since_ms`, when the update was
+            // started or last resumed. After an older crash, the task has until the progress
+            // deadline.
             TaskPhase::BackOff if *last_transition_ms >= rollout.since_ms => {
                 SlotStatus::Failed(failure(task, message))
             }
+            // An exited task isn't restarted, so it will never be ready. Its exit status decides.
             TaskPhase::Exited if last_exit.is_none_or(|exit| exit.success()) => SlotStatus::Steady,
             TaskPhase::Exited => SlotStatus::Failed(failure(task, message)),
             // Give the node time to retry, because the failure may be transient.

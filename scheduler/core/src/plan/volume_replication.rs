@@ -109,8 +109,9 @@ impl<'a> ReplicaPlanner<'a, '_> {
         let can_stay = replica_node.is_some_and(|node| self.may_keep_replica(group, node));
         let is_well_placed = can_stay && replica_node.is_some_and(|node| group.suits_task(node));
 
-        // A replica that can stay moves only to a node where its task could start. Otherwise any
-        // node is better than none.
+        // Look for a new node unless the replica is well placed. If the replica could stay where it
+        // is, moving is worthwhile only to a node where the task could start after a failover. If
+        // it can't stay, or doesn't exist, any node with room is better than none.
         let is_eligible = |node: &Node| {
             node.is_schedulable() && group.fits(node) && (!can_stay || group.suits_task(node))
         };

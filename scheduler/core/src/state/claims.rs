@@ -1,5 +1,8 @@
-//! The index from what workloads claim or use to those workloads, so that no command scans them
-//! all.
+//! An index for finding workloads by their claims, so that no command has to scan all workloads.
+//!
+//! A *claim* is something that a workload uses or is, such as a published port, a secret or being a
+//! daemon. Each claim is made for a *holder*, which is usually the workload itself. Where a claim
+//! is exclusive, workloads can share it only if they name the same holder.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -124,11 +127,12 @@ fn claims_of(Workload { name, spec, .. }: &Workload) -> BTreeSet<(Claim, Arc<str
     let holder = Arc::<str>::from(name.as_str());
     let mut claims: BTreeSet<_> =
         held_by_workload.into_iter().map(|claim| (claim, holder.clone())).collect();
-    // The workloads of a namespace may share a host, and those with the same TLS settings its
-    // certificate.
+    // The workloads of a namespace may share an ingress host, so its holder is the namespace. They
+    // may share the host's certificate only if their TLS settings agree, so those are its holder.
     for route in &spec.ingress {
         claims.insert((Claim::Host(route.host.clone()), name.namespace().into()));
         claims.insert((Claim::Certificate(route.host.clone()), tls_settings(route).into()));
+        // Also index the host under its parent domain, where a wildcard for that domain finds it.
         if let Some((_, domain)) = route.host.split_once('.') {
             claims.insert((Claim::Subdomain(domain.into()), name.namespace().into()));
         }

@@ -2,8 +2,8 @@
 //! nodes' disks.
 //!
 //! An object is measured when a command changes it. The results are part of the snapshot, so all
-//! schedulers agree on them. A workload counts with all that it can come to have by itself, so the
-//! planner needs no checks.
+//! schedulers agree on them. A workload's footprint already includes the tasks, volumes and
+//! periodic checkpoints that the planner may create for it, so the planner needn't check limits.
 
 use std::collections::BTreeSet;
 
@@ -185,14 +185,16 @@ impl State {
         let volumes_per_task =
             templates.map(|template| template.volumes().count()).max().unwrap_or(0) as u64;
 
-        // The record of each checkpoint has a copy of the spec, and so does the assignment of each
-        // task. Each copy is counted at the size of the largest revision.
+        // The workload's record has a copy of the spec. So do the record of each checkpoint and the
+        // assignment of each task. A copy may be of any revision, so count it as the largest one.
         let spec_bytes = stored_bytes(labels) + stored_bytes(spec);
         let copy_bytes = RECORD_BYTES + revision_bytes.iter().copied().fold(spec_bytes, u64::max);
         let tasks = self.counted_tasks(workload);
         let checkpoints = tasks * spec.checkpoint.map_or(0, |policy| u64::from(policy.keep));
 
         // The workload is one object, and each of its ingress routes is another.
+        // Checkpoints and volumes count only as requested here. They get a footprint of their own
+        // once they exist.
         let objects = 1 + spec.ingress.len() as u64;
         Footprint {
             tasks,

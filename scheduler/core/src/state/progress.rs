@@ -108,21 +108,24 @@ impl ReconcileIndex {
     fn update_settled(&mut self, tables: &StateTables, name: &WorkloadName) {
         let no_tasks = TaskCounts::default();
         let counts = self.counts.get(name).unwrap_or(&no_tasks);
-        let tasks: u32 = counts.by_revision.values().sum();
+        let task_count: u32 = counts.by_revision.values().sum();
         let settled = tables.workloads.get(name).is_none_or(|workload| {
             // A finished job needs no particular number of tasks, but all that it has must be
             // settled.
-            let wanted = if workload.is_finished() { tasks } else { workload.wanted() };
+            let wanted = if workload.is_finished() { task_count } else { workload.wanted() };
+            // A workload with a deadline, schedule or TTL never settles, because the planner must
+            // act on it when time passes, even without a write.
             let is_idle = workload.rollout.is_none() && !workload.deleting && !has_timer(workload);
-            is_idle && counts.settled == wanted && tasks == wanted
+            is_idle && counts.settled == wanted && task_count == wanted
         });
 
-        if tasks == 0 && self.counts.contains_key(name) {
+        // Drop empty counts, so that a deleted workload leaves no entry behind.
+        if task_count == 0 && self.counts.contains_key(name) {
             self.counts.remove(name);
         }
 
-        // Only a real change is written, because any write copies the tree nodes that a clone
-        // shares.
+        // The set shares its tree nodes with clones of the state, and any write copies those nodes.
+        // So the set is written only if the workload's membership changes.
         let was_settled = !self.unsettled.contains(name);
         if settled && !was_settled {
             self.unsettled.remove(name);

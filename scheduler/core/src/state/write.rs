@@ -168,8 +168,9 @@ impl State {
                 .insert(workload.revision, template.into());
         }
 
-        // Only the revision's template keeps pins. A spec restored from a checkpoint arrives with
-        // them, but they must not carry over to later revisions.
+        // Only the revision's template keeps the pinned digests and secret values. A spec restored
+        // from a checkpoint arrives with such pins, so strip them, or they would carry over to
+        // later revisions.
         workload.spec.template = workload.spec.template.without_pins();
 
         // Update the indexes that are derived from the spec.
@@ -198,8 +199,10 @@ impl State {
         self.progress.recount(&self.tables, &name);
         self.prune_templates(&name);
 
-        // Migration targets receive the workload's node loss policy.
+        // Migration targets receive the workload's node loss policy, which may have changed.
         self.affect_migration_nodes(|migration| migration.task.workload == name);
+        // A pruned template may have been the last user of an image whose name now refers to other
+        // content. The nodes that store such an image need a new assignment to drop it.
         self.affect_superseded_image_holders();
         self.changes.push(Change::Workload(name));
     }

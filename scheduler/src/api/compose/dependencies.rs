@@ -15,8 +15,9 @@ use wire::apply_response::Message;
 use super::Deployment;
 
 impl Deployment {
-    /// Waits until the workload at `position` may start. `applied` has the earlier workloads, as
-    /// they were applied.
+    /// Waits until the dependencies of the workload at `position` among the project's items meet
+    /// their conditions. `applied` has the workloads that this deployment has applied so far. A
+    /// dependency that isn't among them isn't waited for.
     pub(super) async fn wait_for_dependencies(
         &self,
         position: usize,
@@ -56,7 +57,9 @@ impl Deployment {
         Ok(())
     }
 
-    /// Waits until the revision of a workload that was just applied meets `condition`.
+    /// Waits until the revision of a workload that was just applied meets `condition`. `Healthy`
+    /// and `Completed` both wait for the workload's `Ready` condition, which for a job means that
+    /// its run has succeeded.
     async fn wait_for(
         &self,
         applied: &wire::Workload,
@@ -67,8 +70,9 @@ impl Deployment {
         let last_reported = Mutex::new(String::new());
 
         let judge = |workload: &wire::Workload, ready: &wire::Condition| {
-            // A dependent needn't wait for ready tasks to stay ready for a while (`STABILIZING`).
-            // For `Started`, the tasks needn't be ready at all.
+            // Two cases end the wait before the workload is `Ready`. The reason `STABILIZING` means
+            // that its tasks are ready, and only have to stay so for a while, which a dependent
+            // needn't wait for. And for `Started`, the tasks needn't be ready at all.
             let is_current =
                 workload.status.as_ref().is_some_and(|status| status.revision == revision);
             let is_met = (is_current && ready.reason == STABILIZING)

@@ -203,7 +203,7 @@ fn collect_definitions(
 ) -> Result<Vec<(Definition, ItemOrigin)>, Status> {
     let generated: Vec<&Manifest> =
         project.secrets.iter().chain(project.public_manifests()).collect();
-    // One object is reserved for the namespace.
+    // The comparison leaves room for one more object, the namespace that may be added below.
     if documents.len() + generated.len() >= DOCUMENTS_MAX {
         return Err(invalid("request", format!("must have fewer than {DOCUMENTS_MAX} objects")));
     }
@@ -274,7 +274,8 @@ fn pin_built_images(
         {
             match image {
                 Some(image) => container.image = image.pinned(),
-                // A dry run accepts a missing image only if the pull policy allows pulling it.
+                // This is a dry run, so the image may not have been built yet. Its pull policy is
+                // `Never`, with which a missing image would be refused, so relax the policy.
                 None => container.set_image_pull_policy(wire::PullPolicy::IfNotPresent),
             }
         }

@@ -63,11 +63,14 @@ impl VolumePlan {
     /// that will be created empty.
     pub(super) fn new(project: &CheckedProject, state: &State) -> Result<VolumePlan, Status> {
         let project_name = project.converted.name.as_str();
-        // The workloads from the Compose files, and those among the request's other documents.
+        // `services` are the workloads from the Compose files, and `documents` those that the
+        // request's other manifests define. Only services can receive a volume.
         let (services, documents): (Vec<_>, Vec<_>) =
             project.workloads().partition(|workload| project.generates(&workload.name));
         let wanted: Vec<_> = services.iter().map(|one| mounts(&one.name, &one.spec)).collect();
 
+        // All other workloads keep the volumes that they mount: the documents, and the workloads in
+        // the namespace that don't belong to the project.
         let mut others: Vec<_> = documents.iter().map(|one| mounts(&one.name, &one.spec)).collect();
         for foreign in state.workloads_in(project_name).filter(|one| !project.owns(one)) {
             others.push(mounts(&foreign.name, &foreign.spec));
@@ -77,6 +80,8 @@ impl VolumePlan {
         let handovers = plan_handovers(project_name, &wanted, &others, &existing)
             .map_err(|problem| Reason::VolumeUnavailable.status(problem))?;
 
+        // The project's workloads that lose or gain a volume must be deleted for the handover.
+        // Record each with its etag.
         let mut involved = BTreeMap::new();
         let mut notes = Vec::new();
         for VolumeHandover { from, to, .. } in &handovers {
@@ -333,6 +338,8 @@ impl Deployment {
         self.out.report(Message::Note(format!("volume/{from} attached as {to} on {node}"))).await
     }
 
+    /// Waits until a volume is on `node`. Fails if the move is no longer pending or has hit an
+    /// error, or if this scheduler is no longer the leader.
     async fn wait_until_moved(&self, id: &VolumeId, node: &NodeName) -> Result<(), Status> {
         loop {
             let volume = self.volume(id)?;

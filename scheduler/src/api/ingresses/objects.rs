@@ -181,6 +181,8 @@ fn spec(settings: &Settings) -> Value {
 
     json!({
         "floatingIP": settings.floating_ip,
+        // All HTTP traffic depends on this one task, so it is placed before any other, and restarts
+        // elsewhere as soon as possible: a lease of zero means the shortest one.
         "priority": i32::MAX,
         "onNodeLoss": "restart",
         "lease": "0s",

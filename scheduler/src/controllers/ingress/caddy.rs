@@ -49,8 +49,9 @@ impl Caddy {
         })
     }
 
-    /// Runs `caddy validate` in Caddy's container. `pem` is at `VALIDATED_PEM` meanwhile. An error
-    /// means that there is no verdict.
+    /// Runs `caddy validate` on `caddyfile` in Caddy's container. While it runs, the certificate
+    /// `pem` is stored at [`VALIDATED_PEM`], where the Caddyfile can refer to it. An error means
+    /// that the check couldn't be made, not that the Caddyfile is invalid.
     pub(super) async fn validate(&self, caddyfile: &str, pem: &[u8]) -> Result<Verdict> {
         // The script gets `pem` on its standard input, and the Caddyfile as `$0`.
         let script = format!(

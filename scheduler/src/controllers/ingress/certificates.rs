@@ -23,8 +23,11 @@ pub(super) fn bundle(chain: &[u8], key: &[u8]) -> Option<Vec<u8>> {
     Some(pem::encode_many(&blocks).into_bytes())
 }
 
-/// Returns the names for which Caddy would present the first certificate of a PEM file. `None` if
-/// one can't be decoded, or has a wildcard that no client accepts, but that Caddy would match.
+/// Returns the names for which Caddy would present the first certificate of a PEM file.
+///
+/// The caller checks the names against a namespace's domains, so none may be missed. Returns `None`
+/// if a name can't be decoded, or has a wildcard that Caddy would match although no client accepts
+/// it.
 pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
     let (_, pem) = parse_x509_pem(pem).ok().filter(|(_, pem)| pem.label == "CERTIFICATE")?;
     let certificate = pem.parse_x509().ok()?;

@@ -1,4 +1,7 @@
-//! The content of the routes secret, and what a section may take of it.
+//! The content of the secret that configures the ingress, and the limits on its size.
+//!
+//! The secret has a Caddyfile and certificate files. The Caddyfile consists of named *sections*. A
+//! host's routes are in the section `NAMESPACE/HOST`.
 
 use anyhow::{Result, bail, ensure};
 use dray_model::ingress::overlap;
@@ -83,6 +86,8 @@ impl Routes {
             BYTES_MAX >> 10
         );
 
+        // Each namespace other than `default` also has a limit of its own, so that it can't take
+        // all of the space.
         if let Some((owner, _)) = name.split_once('/')
             && owner != namespace::DEFAULT
         {

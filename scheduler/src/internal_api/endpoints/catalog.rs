@@ -44,7 +44,7 @@ pub(super) struct Catalog {
 struct Outdated<'a> {
     workloads: BTreeSet<WorkloadName>,
     tasks: BTreeSet<&'a TaskId>,
-    has_nodes: bool,
+    nodes_changed: bool,
 }
 
 impl Catalog {
@@ -72,11 +72,12 @@ impl Catalog {
             self.put(service(state, &name), name);
         }
 
+        // The incremental updates must give the same entries as a rebuild of all of them.
         debug_assert!(
             self.services.iter().all(|(name, (_, known))| *known == service(state, name))
         );
 
-        if outdated.has_nodes {
+        if outdated.nodes_changed {
             self.put_nodes(catalog_nodes(state));
         }
 
@@ -89,7 +90,7 @@ impl Catalog {
         // The ring holds only the latest changes, and may no longer reach back far enough.
         let Ok(changes) = ring.after(self.index) else {
             outdated.workloads = self.all_workloads(state);
-            outdated.has_nodes = true;
+            outdated.nodes_changed = true;
             return outdated;
         };
 
@@ -106,7 +107,7 @@ impl Catalog {
                 Change::Task(task) => {
                     outdated.tasks.insert(task);
                 }
-                Change::Node(_) => outdated.has_nodes = true,
+                Change::Node(_) => outdated.nodes_changed = true,
                 Change::Migration(_)
                 | Change::Image(_)
                 | Change::Volume(_)
@@ -186,13 +187,16 @@ impl Catalog {
         }
     }
 
-    /// Returns the changes to the service catalog since version `read`, or `None` if there are
-    /// none, and advances `read` to the current version.
-    pub(super) fn changes_since(&self, read: &mut Option<CatalogVersion>) -> Option<CatalogChange> {
+    /// Returns the catalog changes that a node hasn't been sent yet, or `None` if there are none.
+    /// `node_version` is the version that the node has, if any, and is advanced to the current one.
+    pub(super) fn changes_since(
+        &self,
+        node_version: &mut Option<CatalogVersion>,
+    ) -> Option<CatalogChange> {
         // A node that has read nothing yet, or whose version is too old for incremental changes,
         // gets the full catalog.
-        let known = read.filter(|known| *known >= self.complete_since);
-        *read = Some(self.version);
+        let known = node_version.filter(|known| *known >= self.complete_since);
+        *node_version = Some(self.version);
         if known == Some(self.version) {
             return None;
         }

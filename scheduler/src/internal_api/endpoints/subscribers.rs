@@ -99,10 +99,11 @@ impl Subscribers {
         stream: StreamId,
         wanted: BTreeSet<Ipv4Addr>,
     ) -> Result<(), TooManySubscriptions> {
+        // The stream may have been closed meanwhile, for example because its node opened a new one.
         let Some(subscriber) = self.streams.get_mut(&stream) else { return Ok(()) };
-        let requested = subscriber.addresses.union(&wanted).count();
-        if requested > SUBSCRIPTIONS_MAX {
-            return Err(TooManySubscriptions { node: subscriber.node.clone(), requested });
+        let total = subscriber.addresses.union(&wanted).count();
+        if total > SUBSCRIPTIONS_MAX {
+            return Err(TooManySubscriptions { node: subscriber.node.clone(), requested: total });
         }
         if wanted.is_empty() {
             return Ok(());

@@ -31,8 +31,9 @@ impl SessionService {
         let handle = self.cluster.handle();
         let check_position = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
         match check_position() {
-            // This scheduler may be a follower, whose log may legitimately lag. Being behind is
-            // judged below, once it is known to lead. `None` clears the node's last rejection.
+            // A log that is merely behind the node isn't an error yet, because this scheduler may
+            // be a follower. The position is checked again below, once this scheduler is known to
+            // lead. Until then, clear any earlier rejection that `cluster status` shows.
             Ok(()) | Err(LogMismatch::Behind { .. }) => self.cluster.record_rejection(node, None),
             Err(mismatch) => return Err(self.refuse(node, mismatch)),
         }
@@ -44,7 +45,8 @@ impl SessionService {
             return Err(self.hold_and_refuse(node, seen, term).await);
         }
 
-        // A new leader serves no node until enough of them have reported their log positions.
+        // The log contains the node's position. Record that, because a new leader serves no node
+        // until enough of them have reported their positions.
         self.sessions.admission().record_response(term, node);
         if self.is_on_hold() {
             return Err(refusal_status(Refusal::ClusterOnHold));

@@ -20,14 +20,14 @@ pub(super) fn is_empty(inputs: &Inputs<'_>, path: &Path) -> bool {
     }
 }
 
-/// Copies the bind-mounted files at `source` into a Config or Secret, and mounts that in the
-/// container `to`.
+/// Copies the bind-mounted files at `source` into a Config or Secret (the *object*), with one key
+/// per file, and mounts the object in the `container` manifest.
 pub(super) fn add_files(
     cx: &mut Context<'_>,
     service: &Service<'_>,
     mount: &Mount<'_>,
     source: &Path,
-    to: &mut Node,
+    container: &mut Node,
 ) -> Result {
     let node = mount.node;
     let files = small_files(cx.inputs, source, node)?;
@@ -38,6 +38,8 @@ pub(super) fn add_files(
     let name = sanitize_name(&format!("{}{}", service.name, mount.target));
     let nested_mounts: Vec<_> =
         service.mounts.iter().filter(|other| other.is_nested_in(mount)).collect();
+    // Builds an item of the container's `files`. `reference` is `OBJECT/KEY` to mount one file, or
+    // `OBJECT` to mount all keys as a directory.
     let entry = |path: &str, reference: &str, file: &ListedFile| {
         node.with_keys(&[("path", path), (kind.field(), reference), ("mode", mode(file))])
     };
@@ -50,7 +52,8 @@ pub(super) fn add_files(
         let relative = file.path.strip_prefix(source).unwrap_or(&file.path).to_string_lossy();
         let target = normalize_path(&Path::new(mount.target).join(&*relative));
         let target = target.to_string_lossy();
-        // Each file repeats the mount's target, so it is charged before the next is generated.
+        // Each file's path repeats the mount's target, which may be long. Charge each path to the
+        // conversion's memory budget before generating the next.
         cx.inputs.budget.spend(VALUE_BYTES + target.len())?;
         // A nested mount hides this file.
         if nested_mounts.iter().any(|other| other.covers(&target)) {
@@ -76,12 +79,13 @@ pub(super) fn add_files(
         );
     }
 
-    // Only a whole-directory mount hides the image's files at that path, as a bind mount does.
+    // If possible, replace the entries of the single files by one for the whole directory. Only
+    // that hides the image's files at the path, as a bind mount does.
     if mounts_as_directory && let Some(first) = files.first() {
         entries = vec![entry(mount.target, &name, first)];
     }
     for mounted in entries {
-        to.push("files", mounted);
+        container.push("files", mounted);
     }
 
     Ok(())

@@ -110,6 +110,10 @@ fn anti_spoofing_chain() -> String {
 
 /// Renders the chains that let only admitted clients connect to closed tasks.
 ///
+/// `@closed` has the closed tasks' addresses, and `@closed_links` their veths. `@admitted` maps
+/// each task to a chain that accepts its admitted clients, so the rules after it see only other
+/// senders. `@floating_ports` has the ports of floating IPs, to which anybody may connect.
+///
 /// Not every kernel can reject in a bridge table. So a denied packet is readdressed to `node_mac`,
 /// which passes it up to the node, and the node rejects it.
 fn ingress_chains(node_mac: Mac) -> String {

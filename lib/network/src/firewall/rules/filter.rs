@@ -2,7 +2,8 @@
 //!
 //! Tasks are behind the bridge, so `iifname` of the bridge means "from the overlay". A task is
 //! *closed* if it has an ingress policy, and *sealed* if it may not connect to hosts outside the
-//! cluster. A rule that doesn't apply is rendered as an empty string.
+//! cluster. A *floating IP* is an address outside the overlay that follows its task from node to
+//! node. A rule that doesn't apply is rendered as an empty string.
 
 use std::net::Ipv4Addr;
 
@@ -76,6 +77,9 @@ fn address_sets(rules: &FirewallRules) -> String {
 /// Renders the chains that run before connection tracking, and exempt packets from it. VXLAN isn't
 /// tracked, so that no task connection can affect its routing. Nor is DNS, so that it can't fill
 /// the conntrack table.
+///
+/// These chains also reject packets to service IPs. BPF replaces a service IP with a backend's
+/// address on `connect`, so such a packet means that the service had no ready backend.
 fn untracked_chains(node: &Node<'_>) -> String {
     let NodeSpec { port: vxlan_port, resolver, services, .. } = node.spec;
     format!(
@@ -108,14 +112,14 @@ fn untracked_chains(node: &Node<'_>) -> String {
 /// another.
 fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let overlay_range = node.spec.overlay.trunc();
-    let ports = floating_ports_set(rules);
-    let all = set("floating", "ipv4_addr", rules.floating.keys());
+    let ports_set = floating_ports_set(rules);
+    let floating_set = set("floating", "ipv4_addr", rules.floating.keys());
     let is_local = |task: &Ipv4Addr| rules.instances.values().any(|local| local == task);
     let remote = rules.floating.iter().filter(|(_, floating)| !is_local(&floating.task));
-    let remote = set("floating_elsewhere", "ipv4_addr", remote.map(|(address, _)| address));
+    let remote_set = set("floating_elsewhere", "ipv4_addr", remote.map(|(address, _)| address));
 
     format!(
-        r#"{all}{remote}{ports}
+        r#"{floating_set}{remote_set}{ports_set}
     set detours {{ type ipv4_addr; flags dynamic,timeout; timeout 2s; }}
 
     # A floating IP accepts connections only on its declared ports, and replies to its own.
@@ -188,6 +192,10 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 }
 
 /// Renders the chain for packets that the node routes from or to tasks.
+///
+/// Traffic between tasks is normally bridged, and doesn't reach this chain. The bridge's rules pass
+/// up the packets that an ingress policy denies, so that they are rejected here. Packets to a
+/// published port (`ct status dnat`) are exempt.
 fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let vxlan_port = node.spec.port;
     // The node's own probe packets come from the overlay's first address, which no task has.

@@ -100,7 +100,9 @@ fn add_session(
             continue;
         }
 
-        // Zero means that CRIU has recorded no group.
+        // `session.foreground` is `None` if the foreground job has exited. The entry is about to
+        // get the leader's group instead, so save the group that CRIU recorded, for the restore to
+        // correct that later. Zero means that CRIU has recorded no group.
         if session.foreground.is_none() && recorded_foreground != 0 {
             session.foreground = Some(recorded_foreground.cast_signed());
         }

@@ -54,7 +54,8 @@ pub(super) fn terminals(processes: &[ProcessTerminals]) -> Vec<Terminal> {
     numbers.into_iter().map(|number| terminal(number, processes)).collect()
 }
 
-/// Returns the uses of terminals that block a migration.
+/// Returns the uses of terminals that block a migration, each with the name of a process that is
+/// involved. Terminals are identified by their numbers (`N` in `/dev/pts/N`).
 pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> {
     let mut blockers = Vec::new();
     // CRIU finds a controlling terminal only through a process that has it open.
@@ -65,8 +66,9 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
         }
     }
 
-    // A terminal whose master is outside the container must control a session. One that has been
-    // hung up, and so has no window size, is exempt.
+    // CRIU can restore a terminal whose master is outside the container only if it is the
+    // controlling terminal of a session. A terminal that has been hung up is exempt, and is
+    // recognized by having no window size.
     let not_hung_up: BTreeSet<u32> = descriptors(processes)
         .filter(|(_, open)| open.size.is_some())
         .filter_map(|(_, open)| open.number)
@@ -90,6 +92,7 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
         blockers.push((process.name.clone(), TerminalBlocker::Former));
     }
 
+    // CRIU counts each open `/dev/tty` as an external terminal, and can dump only so many.
     let first_over_limit = dev_tty_fds.get(DEV_TTY_FDS_MAX);
     if let Some((process, _)) = first_over_limit {
         blockers.push((process.name.clone(), TerminalBlocker::TooMany));

@@ -70,7 +70,8 @@ pub(super) fn inject_ioctl(
             set_empty_foreground(session, fd, None)?;
         }
         TerminalIoctl::SetForeground(Some(group)) => {
-            // The kernel rejects a group whose processes have exited.
+            // The kernel rejects a group whose processes have all exited. In that case, recreate
+            // the group with a temporary process that has the group's ID.
             if set_foreground(session, fd, group).is_err() {
                 set_empty_foreground(session, fd, Some(group))?;
             }

@@ -86,11 +86,12 @@ impl TerminalSetup {
         call: &SyscallEntry,
     ) -> Result<(), TerminalError> {
         match call.registers.orig_rax.cast_signed() {
+            // The first of these syscalls comes from init, which is made to create all terminals.
             libc::SYS_clone3 | libc::SYS_getpgrp if !self.to_create.is_empty() => {
                 self.create_terminals(call)
             }
-            // A future leader first forks the children that belong to its inherited session, and
-            // only then creates its own. It can't acquire a terminal before that.
+            // A process can acquire its terminal only once it leads its session. It first forks the
+            // children that belong to its inherited session, so those forks are let through.
             libc::SYS_clone3 | libc::SYS_getpgrp if call.is_from_session_leader() => {
                 self.assign_terminal(process, call)
             }

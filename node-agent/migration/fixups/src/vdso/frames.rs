@@ -72,7 +72,9 @@ fn parse(
         return None;
     }
 
-    // A signal stack may lie within the searched memory without being in use.
+    // The frame records the thread's alternate signal stack (sigaltstack(2)), which may lie within
+    // the searched memory. If the frame is on that stack but the stack pointer isn't, the handler
+    // has returned, and the frame is only a leftover.
     let start = word(SIGNAL_STACK_START);
     let signal_stack = start..start.saturating_add(word(SIGNAL_STACK_SIZE));
     let is_on_signal_stack = signal_stack.contains(&address);

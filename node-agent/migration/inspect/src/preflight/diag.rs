@@ -92,22 +92,23 @@ impl fmt::Display for PendingSockets {
         let waiting = self.waiting.iter().map(|AcceptQueue { address, connections, .. }| {
             format!("{connections} connections to {address} not yet accepted")
         });
-        let others = [
+
+        // A connection within the task can count both as a closed peer and as having unsent data.
+        // Take the larger count, because the sum would include such a connection twice.
+        let closed_connections = self.closed_peer_inodes.len().max(self.unsent);
+        let counts = [
             (self.unix_waiting, "Unix socket connections not yet accepted"),
             (self.unix_unread, "named Unix sockets with unread datagrams"),
-            (
-                self.closed_peer_inodes.len().max(self.unsent),
-                "connections closed by the task with undelivered data",
-            ),
+            (closed_connections, "connections closed by the task with undelivered data"),
             (self.half_open as usize, "TCP handshakes in progress"),
             (self.unread as usize, "bytes of unread UDP datagrams"),
         ];
 
-        let others = others
+        let nonzero_counts = counts
             .iter()
             .filter(|(count, _)| *count > 0)
             .map(|(count, what)| format!("{count} {what}"));
-        f.write_str(&waiting.chain(others).collect::<Vec<_>>().join("; "))
+        f.write_str(&waiting.chain(nonzero_counts).collect::<Vec<_>>().join("; "))
     }
 }
 
@@ -132,10 +133,12 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
                 inode: socket.inode,
             }),
             TCP_LISTEN => {}
-            // A client that hasn't responded for a second is gone or will retry.
+            // The kernel retransmits its SYN-ACK after a second without a response. Such a client
+            // is gone or will retry, so its handshake isn't counted.
             TCP_SYN_RECV if socket.retransmissions > 0 => {}
             TCP_SYN_RECV => found.half_open += 1,
-            // Inode 0 means that the socket's process has already closed it.
+            // The remaining states are those of `FIN_UNACKED`. Inode 0 means that the process has
+            // closed the socket, so CRIU won't see it, and data that it still holds would be lost.
             _closing if socket.inode == 0 => closed.push(socket),
             _closing => {}
         }
@@ -205,8 +208,9 @@ fn is_still_sending(socket: &InetSocket) -> bool {
     socket.unsent_bytes > 0 && socket.retransmissions < 3
 }
 
-/// Returns the inodes of the TCP sockets that still expect data from a peer in the same task that
-/// its process has closed. `closed` lists the closing sockets that no process owns.
+/// Finds the TCP connections within the task of which one end has been closed, while the other end
+/// is open and still expects data. Returns the inodes of the open ends. `closed` lists the closing
+/// sockets that no process owns.
 fn sockets_with_closed_peer(diag: &DiagSocket, closed: &[InetSocket]) -> io::Result<BTreeSet<u64>> {
     let mut closed_ends = BTreeSet::new();
     for socket in closed {

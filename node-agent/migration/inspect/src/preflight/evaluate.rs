@@ -339,7 +339,8 @@ fn mapping_blocker(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker>
         return refused(UnsupportedObject::SecretMemory);
     }
 
-    // CRIU supports the mapped ring buffer of a packet socket.
+    // CRIU supports the mapped ring buffer of a packet socket. Any other mapped socket is taken for
+    // a TCP socket, which applications map for zero-copy receive.
     let is_ring = |fd: &Descriptor| {
         fd.link == mapping.link && fd.socket.is_some_and(|socket| socket.family == libc::AF_PACKET)
     };

@@ -29,6 +29,9 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
     if let Some(pid) = pids.iter().find(is_exec_process) {
         return Ok(Some(Blocker::Entered { process: facts::name(*pid) }));
     }
+
+    // Check the container's own cgroups, and for a zombie beside a chrooted init. These checks are
+    // separate, because they run again once CRIU has seized the processes.
     if let Some(blocker) = inspect_seized(init, freezer)? {
         return Ok(Some(blocker));
     }

@@ -48,9 +48,10 @@ fn wait_for_requests(pid: i32, deadline: Instant) -> io::Result<Option<ProcessCo
     Ok(None)
 }
 
-/// Returns the blockers of a running process that only the kernel's own structs show. Reading one
-/// fails if the process frees it meanwhile, which counts as no blocker. All but the TCP keys are
-/// checked again during the freeze.
+/// Returns the blockers of a running process that only the kernel's own structs show.
+///
+/// Reading a struct fails if the process frees it meanwhile, so a failed read counts as no blocker.
+/// All conditions but the TCP keys are checked again during the freeze.
 pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
     let Ok(Some(main_thread)) = KernelThread::find(process.pid) else { return Vec::new() };
 
@@ -75,6 +76,8 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
             conditions.push(ProcessCondition::PartlyRead(descriptor.link.clone()));
         }
 
+        // An `O_TMPFILE` file that the process may still link has to be replaced with a copy on the
+        // target. That is impossible if the file is mapped or too large.
         if is_irreplaceable(descriptor, process)
             && main_thread.is_linkable(descriptor.fd).unwrap_or(false)
         {

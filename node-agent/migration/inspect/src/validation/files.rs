@@ -115,6 +115,7 @@ fn check_entries(
                 let memfd = file.memfd()?.ok_or(MalformedMessage::Incomplete)?;
                 memfd_ids.push(memfd.id()?);
             }
+            // Ordinary IP sockets are always allowed. Only raw ones reach the next arm.
             file_kind::INET_SOCKET if !is_raw(&file.inet_socket()?)? => {}
             file_kind::INET_SOCKET | file_kind::PACKET_SOCKET => {
                 require!(
@@ -132,8 +133,8 @@ fn check_entries(
         }
     }
 
-    // A pre-copied memfd becomes a named file after this check, and must not take the place of
-    // another.
+    // After this validation, the entry of a pre-copied memfd is rewritten into a named file. If it
+    // shared its ID with a file that is named already, it could take that file's place.
     require!(
         !memfd_ids.iter().any(|id| named_files.contains_key(id)),
         "duplicate file ID in files.img"
@@ -234,8 +235,9 @@ fn check_deleted(
         && tree.check_path(path, FinalSymlink::NotFollowed)?.id == stand_in_mount.id;
     require!(is_on_same_mount, "the mount ID of deleted file {path:?} does not match its path");
 
-    // If the name has been reused since, CRIU picks a different one. So it doesn't follow a symlink
-    // that is there now.
+    // Tell the caller's check of this path not to follow a final symlink. If another file has taken
+    // the deleted file's name, CRIU picks a different name, so it never follows a symlink that is
+    // there now.
     named.entry(id).and_modify(|file| file.final_symlink = FinalSymlink::NotFollowed);
     Ok(())
 }

@@ -121,8 +121,9 @@ fn check_own_namespaces(
         // CRIU reads a missing ID as zero.
         let criu_id = namespace.id(criu_ids)?.unwrap_or(0);
         if namespace == Namespace::Network && shares.is_some() {
-            // The shim joins the process to the task's network namespace when CRIU creates the user
-            // namespace (`criu::join`).
+            // CRIU must not create a network namespace here, so the IDs must be equal. The process
+            // doesn't stay in the host's namespace: the shim joins it to the task's when CRIU
+            // creates the user namespace (`criu::join`).
             require!(id == Some(criu_id), "the container is not in its task's network namespace");
         } else {
             let is_new = id.is_some_and(|id| id != criu_id);

@@ -103,8 +103,9 @@ impl MountTree {
         };
         require!(!has_link, "the container uses {path:?}, which now resolves through a symlink");
 
-        // The kernel checks access to these files only at open, and CRIU opens them with all
-        // capabilities. The process they expose may have become root since the original open.
+        // Refuse `/proc/PID/mem` and `/proc/PID/environ`. The kernel checks access to them only at
+        // open, and CRIU opens them with all capabilities. The process that they expose may have
+        // become root since the original open, so a restore could grant access to root's memory.
         let shows_memory = matches!(mount.content, MountContent::Kernel)
             && ["mem", "environ"].iter().any(|name| path.ends_with(name));
         require!(

@@ -59,10 +59,12 @@ struct FilterChains<'a> {
 }
 
 impl FilterChains<'_> {
-    /// Ensures that all threads of a restored process get this node's seccomp filters. Either the
-    /// main thread installs its filters with TSYNC, or each thread installs its own. With a mix of
+    /// Ensures that all threads of a restored process get this node's seccomp filters.
+    ///
+    /// The images must use one of two methods throughout: the main thread installs its filters for
+    /// all threads (`SECCOMP_FILTER_FLAG_TSYNC`), or each thread installs its own. With a mix of
     /// both, the kernel installs nothing for the main thread, and CRIU mistakes the return value
-    /// for success.
+    /// for success. `add_missing` rejects a mix, by requiring the same flags of every filter.
     fn ensure_process(
         &mut self,
         DumpedProcess { pid, threads }: &DumpedProcess,

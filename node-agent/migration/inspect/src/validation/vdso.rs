@@ -64,7 +64,9 @@ pub(super) fn check(
         }
     }
 
-    // A thread outside of all mappings is in the vDSO of an earlier restore, which CRIU omits.
+    // Each remaining address is either in a vDSO that differs from this kernel's, or outside of all
+    // mappings. The latter is in the vDSO of an earlier restore, which CRIU omits from the images.
+    // Signal handlers are checked first only because they need different advice.
     require!(
         return_addresses.is_none_or(|addresses| addresses.is_disjoint(&lost_addresses)),
         "a signal handler of process {pid} may return into a vDSO that this kernel lacks: try \
@@ -96,6 +98,7 @@ fn read_dumped_memory(
         let run: PageRun<'_> = run?;
         if run.flags()? & IS_PRESENT != 0 {
             let run_start = run.start()?;
+            // CRIU's image format has an older and a newer field for the number of pages.
             let pages = run.count()?.max(run.legacy_count()?);
             let run_end = run_start.saturating_add(pages.saturating_mul(PAGE_BYTES));
 

@@ -113,8 +113,9 @@ impl ChecksumPass<'_> {
         let mut private_pages = Ranges::new();
         for mapping in parse_smaps(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
             let MapsLine { span, permissions, .. } = mapping.line;
-            // Only the source guesses what is a vDSO left from an earlier restore. The target uses
-            // the source's list of skipped ranges.
+            // A process that has migrated before keeps its old vDSO as anonymous memory, which CRIU
+            // may rewrite. Only the source guesses which mapping that is. The target starts with
+            // the source's `skipped` list, so that both leave out the same ranges.
             let is_vdso =
                 self.side == Side::Source && may_be_old_vdso(permissions, mapping.line.name, span);
             let is_shared = permissions.ends_with('s');
@@ -124,6 +125,9 @@ impl ChecksumPass<'_> {
             } else if is_shared {
                 self.add_shared_mapping(&name, pid, &mapping)?;
             } else {
+                // Of a private mapping, only the pages that can be nonzero are read: those that its
+                // file has data for, and those in memory or swap. hugetlbfs doesn't report a file's
+                // holes, so all of its pages would count as data.
                 let is_hugetlb = mapping.has_flag("ht");
                 if mapping.line.has_file() && !is_hugetlb {
                     add_file_data(pid, &mapping, &mut private_pages)?;
@@ -134,6 +138,7 @@ impl ChecksumPass<'_> {
             }
         }
 
+        // On the target, the loop above may have collected pages that the source has skipped.
         let skipped = self.contents.skipped.iter().filter(|(id, ..)| *id == process.id);
         for &(_, start, end) in skipped {
             private_pages.remove(Span { start, end });

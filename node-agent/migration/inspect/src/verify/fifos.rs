@@ -33,6 +33,8 @@ pub(super) fn reopen(expected: &Snapshot, container: &Container) {
         .map(|fact| fact.value)
         .collect();
 
+    // `expected` is the snapshot from the source. A hangup is wrong only on a pipe that had none
+    // there.
     let pipes_without_hangup = expected
         .facts(Row::Queues)
         .filter(|fact| fact.property == Property::PipeInput && fact.value == PIPE_IS_OPEN);
@@ -62,7 +64,9 @@ fn reopen_if_hung_up(container: &Container, subject: FactSubject, fd: i32) -> io
     .map_err(io::Error::other)
 }
 
-/// Makes a process replace its descriptor `fd` of the FIFO `old_stat` with a newly opened one.
+/// Makes a process replace its descriptor `fd` of the FIFO `old_stat` with a newly opened one that
+/// has the status `flags`. `page` is scratch memory in the process. Keeps the old descriptor if the
+/// new one is for another file, or the flags can't be set.
 fn reopen_fifo(
     session: &mut InjectionSession,
     page: u64,
@@ -72,7 +76,8 @@ fn reopen_fifo(
 ) -> Result<(), InjectError> {
     let old_fd = u64::from(fd.cast_unsigned());
     session.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
-    // The path is absolute, so openat(2) ignores its first argument.
+    // Open the FIFO for reading (`O_RDONLY` is zero), without waiting for a writer. The path is
+    // absolute, so openat(2) ignores its first argument.
     let new_fd =
         session.syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
     let opened = session.duplicate_fd(i32::try_from(new_fd).unwrap_or(-1))?;

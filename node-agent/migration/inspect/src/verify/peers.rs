@@ -63,11 +63,13 @@ pub(super) fn restore_listener_credentials(
     for fact in listeners {
         let [user, group] = fact.numbers::<u64, 2>()?;
         let FactSubject::Descriptor(_, fd) = fact.subject else { continue };
-        // CRIU has already called `listen` as root.
+        // CRIU has called `listen` as root, so a listener of root has the right credentials.
         if [user, group] == [0, 0] {
             continue;
         }
 
+        // `listen` also sets the backlog, so the original one must be passed again. The recorded
+        // value is wrapped in a `Fact` only to be parsed as a number.
         let value =
             expected.value(Row::Sockets, fact.subject, Property::Backlog).unwrap_or_default();
         let backlog_fact = Fact { value, ..fact };

@@ -104,8 +104,11 @@ pub(super) fn reapply_all(
     })?
 }
 
-/// Reapplies each category (row) of the recorded state `expected` that can be set from outside the
-/// container, and returns the failures. `scratch` is a directory for a temporary file.
+/// Reapplies the parts of the recorded state `expected` that can be set from outside the container,
+/// and returns the failures. `scratch` is a directory for a temporary file.
+///
+/// A *fact* is one recorded property of a *subject*, such as a thread or a descriptor. A *row* is a
+/// category of facts.
 fn reapply_rows(expected: &Snapshot, container: &Container, scratch: &Path) -> ReapplyErrors {
     let mut resolver = SubjectResolver { container, open: None, threads: BTreeMap::new() };
     let mut reapplier = Reapplier { expected, failures: ReapplyErrors::new() };
@@ -127,6 +130,8 @@ fn reapply_rows(expected: &Snapshot, container: &Container, scratch: &Path) -> R
         }
     });
     reapplier.each_fact(Row::Namespaces, |fact| {
+        // This row has both the symlinks in `/dev` and the flags of System V segments. Each
+        // function ignores the facts that aren't its own.
         let symlink_result = restore_dev_symlink(container.init, fact);
         let ipc_result = ipc::reapply(fact);
         symlink_result.and(ipc_result)
@@ -141,8 +146,9 @@ fn reapply_rows(expected: &Snapshot, container: &Container, scratch: &Path) -> R
         multicast::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
     });
 
-    // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so
-    // drain all before overflowing any.
+    // These inotify queues had unread events, which can't be restored. Discard the events that CRIU
+    // has caused, and leave one overflow event, which tells the application to rescan. Several
+    // descriptors may share one queue, so drain all before overflowing any.
     reapplier.each_fact(Row::UnreadEvents, |fact| {
         discard_events(&container.fetch(fact.subject)?.into())
     });

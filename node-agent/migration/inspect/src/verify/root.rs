@@ -1,5 +1,5 @@
-//! Restores the root directory of an init process that has called chroot(2). CRIU can't dump one,
-//! so it was shown the root of the mount namespace instead.
+//! Restores the root directory of an init process that has called chroot(2). CRIU can't dump such a
+//! process, so the dump showed CRIU the root of the mount namespace as init's root instead.
 
 use std::io;
 
@@ -22,8 +22,10 @@ pub(super) fn restore(expected: &Snapshot, container: &Container) -> io::Result<
     }
 
     // The path is untrusted, and a symlink in it could lead through `/proc` to one of CRIU's
-    // directories. Opening it without following symlinks rules that out.
+    // directories. `directory` is called only to rule that out: it fails on any symlink.
     directory(container.init, root)?;
+    // The checked path must mean the same to init, so it must be absolute, and init must still be
+    // at the namespace's root. The path and its NUL are passed in one page of init's memory.
     let fits_in_page = (root.len() as u64) < PAGE_BYTES;
     if is_chrooted(container.init) || !root.starts_with('/') || !fits_in_page {
         return Err(io::ErrorKind::InvalidFilename.into());

@@ -100,6 +100,7 @@ pub(super) fn restore_paths(expected: &Snapshot, container: &Container) -> io::R
         let socket = container.fetch(fact.subject)?;
         let restored = path_and_links(socket.as_fd(), container.init);
         drop(socket);
+        // Without the file's current path, there is nothing to rename.
         let Ok((restored_path, _)) = restored else { continue };
         if restored_path == fact.value {
             continue;
@@ -107,7 +108,8 @@ pub(super) fn restore_paths(expected: &Snapshot, container: &Container) -> io::R
 
         // Both arguments of rename(2) share one page, as consecutive C strings.
         let both_paths = format!("{restored_path}\0{}\0", fact.value);
-        // A backslash means that the path was escaped and can't be used verbatim.
+        // Both paths are in escaped form. A backslash shows that escaping has changed one, so that
+        // it isn't the real name.
         if both_paths.contains('\\') || both_paths.len() as u64 > PAGE_BYTES {
             return Err(fact.malformed());
         }

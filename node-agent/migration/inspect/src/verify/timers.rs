@@ -39,8 +39,11 @@ pub(super) fn record(
         return Ok(());
     }
 
-    // A timer that has just expired may not be readable yet, and would look disarmed. For a
-    // one-shot timer on the target, that only adds a fact, which the comparison ignores.
+    // With no time left, a timer is either disarmed or expired, and only an expired one is
+    // readable. It becomes readable slightly after its deadline, so wait for that.
+    //
+    // A one-shot timer on the target needs no wait. Mistaking it for disarmed only records a fact
+    // that the source lacks, and the comparison ignores such extra facts.
     let wait = if is_one_shot && side == Side::Target { Duration::ZERO } else { TICK_DELAY_MAX };
     let is_disarmed = time_left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty();
     if is_disarmed {

@@ -4,8 +4,9 @@
 //! deleted file, which the kernel refuses to link. So each is replaced with a copy in a new
 //! `O_TMPFILE`.
 //!
-//! A file that has other users than its descriptors is left alone, because those users would keep
-//! the old file. The comparison then rolls the migration back.
+//! A file that is used other than through its descriptors is left alone, because those users would
+//! keep the old file. The verification of the restored container then finds that the file isn't
+//! linkable, and rolls the migration back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, FileTimes};
@@ -169,6 +170,7 @@ fn copy(old: &File, mut new: &File) -> io::Result<()> {
     let mut end = 0;
     loop {
         let start = match seek(old, SeekFrom::Data(end)) {
+            // There is no more data after `end`.
             Err(Errno::NXIO) => break,
             start => start?,
         };

@@ -1,5 +1,7 @@
-//! Records which inode each inotify watch is on, and moves watches back onto symlinks. CRIU follows
-//! a symlink, so that systemd would miss a change of `/etc/localtime`.
+//! Records which inode each inotify watch is on, and moves watches back onto symlinks.
+//!
+//! When CRIU restores a watch on a symlink, it follows the link and watches its target instead.
+//! systemd, for example, would then miss a change of `/etc/localtime`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -45,7 +47,8 @@ pub(super) fn record(
     }
 }
 
-/// Corrects the watches that are on another inode. Call this in CRIU's `post-restore` hook.
+/// Moves each restored watch that is on the wrong inode to the inode recorded in `snapshot`. Call
+/// this in CRIU's `post-restore` hook.
 pub(super) fn restore(snapshot: &Snapshot, container: &Container) -> io::Result<()> {
     // For each inotify descriptor, the inode that each watch number was on.
     let mut expected = BTreeMap::<FactSubject, BTreeMap<u64, u64>>::new();
@@ -67,9 +70,11 @@ pub(super) fn restore(snapshot: &Snapshot, container: &Container) -> io::Result<
             {
                 let queue = duplicate_fd(pidfd(pid)?, fd)?;
                 watch.move_to(inode, &queue, pid)?;
-                // Moving the watch has rewound the kernel's counter of watch numbers.
+                // To keep the watch's number, `move_to` has rewound the kernel's counter of watch
+                // numbers. Advance it past all existing watches again.
                 set_next_watch(queue.as_fd(), highest_number.saturating_add(1))?;
-                // Removing a watch queues an event.
+                // `move_to` has removed the old watch, which queues an event that the process must
+                // not see.
                 discard_events(&queue.into())?;
             }
         }

@@ -90,8 +90,12 @@ impl Memfds {
             .collect();
 
         for memfd in newly_found {
-            // Numbers are never reused, so they can run out. Further memfds are then left to CRIU.
+            // The transfer identifies a memfd by a number in place of a PID, so these numbers start
+            // above all PIDs. They are never reused, and can run out. Further memfds are then left
+            // to CRIU.
             let has_free_number = self.numbers_used < FIRST_MEMFD_NUMBER;
+            // The task is running, so a path in `/proc` may have come to refer to a known memfd
+            // since it was listed.
             if has_free_number && !self.is_known(memfd.origin.id()) {
                 self.all.insert(FIRST_MEMFD_NUMBER + self.numbers_used, memfd);
                 self.numbers_used += 1;

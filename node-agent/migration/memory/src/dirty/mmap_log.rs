@@ -1,7 +1,8 @@
 //! Notices mmap(2) of a file, through the records that the kernel writes for profilers
 //! (perf_event_open(2)).
 //!
-//! A mapping that is gone again leaves no other trace that a task couldn't avoid or erase.
+//! These records are the only reliable trace of a mapping that has been unmapped again: a task
+//! could avoid or erase any other. The kernel writes them to one ring buffer per CPU.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
@@ -67,14 +68,15 @@ impl MmapLog {
             }
 
             let after = ring.read_full().ok()?;
-            // An event and its clock stop for good when their CPU goes offline.
+            // A perf event stops recording for good when its CPU goes offline. Its `time_enabled`
+            // then stops too, so two equal readings mean that records may be missing.
             let has_stopped = after.time_enabled() == before.time_enabled();
             if after.lost()? > 0 || has_stopped {
                 return None;
             }
         }
 
-        // A CPU that has come online since has no ring.
+        // A CPU that came online after the rings were opened has none, so its mappings were missed.
         if online_cpus().ok()? == self.cpus { Some(()) } else { None }
     }
 }

@@ -41,7 +41,9 @@ impl PageChecksums {
     /// Returns those of `pages` that match the copy on the migration's target node.
     fn unchanged(&self, pid: i32, pages: &Ranges) -> Ranges {
         let mut same = Ranges::new();
-        let read = read_pages(pid, pages, &Ranges::new(), &mut |batch: PageBatch<'_>| {
+        // Without file mappings, `read_pages` lists all zero pages instead of delivering them.
+        let file_mappings = Ranges::new();
+        let read = read_pages(pid, pages, &file_mappings, &mut |batch: PageBatch<'_>| {
             for (address, page) in batch.pages() {
                 if self.0.get(&address) == Some(&page_checksum(page)) {
                     same.insert(Span::page(address));
@@ -50,7 +52,8 @@ impl PageChecksums {
             Ok::<(), Infallible>(())
         });
 
-        // If the process has exited, the next scan omits it.
+        // Reading fails if the process has exited. Its unread pages then count as changed, which is
+        // harmless, because the next scan omits the process.
         let Ok(read) = read else { return same };
         // Zero pages never reach the callback above, so compare them here.
         for address in addresses(&read.zero) {

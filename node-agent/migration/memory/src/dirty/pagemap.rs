@@ -69,8 +69,9 @@ impl Pagemap {
     }
 
     /// Adds the copy-on-write pages of private file mappings to `found`, as present but not dirty.
-    /// Writes to them aren't tracked: write protection would leave markers in place of discarded
-    /// pages, and those look like swapped pages.
+    /// The caller finds changes to them by comparing checksums. They aren't write-protected,
+    /// because that would leave markers in place of discarded pages, and those look like swapped
+    /// pages.
     pub(super) fn scan_file_mappings(
         &mut self,
         mappings: &[Span],
@@ -84,6 +85,7 @@ impl Pagemap {
             }
         }
 
+        // A mapping without such pages equals its file, so there is nothing in it to transfer.
         let with_private_pages =
             mappings.iter().filter(|span| present.within(**span).next().is_some());
         for span in with_private_pages {
@@ -122,15 +124,17 @@ impl Pagemap {
 
     /// Adds the present, dirty and guard pages of `span` to `found`, without write-protecting any.
     ///
-    /// In the file mappings `files`, a discarded page leaves a marker that looks like a clean page
-    /// in swap. So all swapped pages there count as dirty.
+    /// `files` are the mappings that have a file. In those, discarding a write-protected page
+    /// leaves a marker that looks like a clean page in swap, although the page's content has
+    /// changed. So all swapped pages in `files` count as dirty.
     pub(super) fn scan_passively(
         &mut self,
         span: Span,
         files: &Ranges,
         found: &mut ScannedPages,
     ) -> io::Result<()> {
-        // A category that is both inverted and in the mask is one that a page must not have.
+        // Skip file-backed pages and the zero page, like `present_pages`, but not guard pages. A
+        // category that is both inverted and in the mask is one that a page must not have.
         let unwanted = category::FILE | category::ZERO;
         let scan = PagemapScan {
             category_inverted: unwanted,

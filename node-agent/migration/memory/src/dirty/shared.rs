@@ -94,7 +94,8 @@ impl SharedMemory {
                 Err(cause) if is_exact => {
                     return Err(ScanError::Process { pid: segment.pid, cause });
                 }
-                // The process has exited. The next scan picks another one for the segment.
+                // While the container runs, an error usually means that the process has exited. The
+                // next scan picks another process for the segment.
                 Ok(()) | Err(_) => {}
             }
         }

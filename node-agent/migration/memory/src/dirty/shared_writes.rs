@@ -83,7 +83,10 @@ impl SharedWriteTracker {
             mappings.push((tracker.pid(), list_vmas(tracker.pid(), spans).ok()?));
         }
 
+        // Check that every protected mapping is a writable mapping of this file, and get the
+        // kernel's address of the inode, which counts the writable mappings of all processes.
         let inode = common_inode(mappings.iter().flat_map(|(_, vmas)| vmas), &metadata)?;
+
         // Start watching for the other traces in the module's table: new mappings, and writes that
         // bypass the mappings.
         log.watch(&metadata).ok()?;
@@ -91,10 +94,13 @@ impl SharedWriteTracker {
 
         let mut tracker =
             Self { mappings, inode, attribute_events, recent: RecentlyDirty::default() };
-        // A direct read that is already in flight may write anywhere, unseen by write protection.
+        // A direct I/O read (`O_DIRECT`) that is already in flight writes by DMA, which write
+        // protection doesn't see. Its buffer may be anywhere, so if a process may be doing such
+        // reads, the next scans recheck the whole file.
         let whole_file = Span::new(0, metadata.len().next_multiple_of(PAGE_BYTES));
         tracker.note_direct_reads(&Ranges::from_iter([whole_file]));
 
+        // Tracking is reliable only if nothing but the protected mappings can write to the file.
         let is_only_writer = tracker.is_only_writer(file, log).ok()?;
         is_only_writer.then_some(tracker)
     }
@@ -238,8 +244,9 @@ fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {
         let mut add = |region: &PageRegion| {
             written.insert(Span::new(file_offset(region.start), file_offset(region.end)))
         };
-        // An empty page table entry has lost its write protection, and so counts as written. Older
-        // kernels skip those whose whole table was freed, so ask for them separately.
+        // An empty page table entry has lost its write protection, and so counts as written. On
+        // older kernels, the scan for written pages skips the entries of a page table that was
+        // freed, so a separate scan looks for empty entries.
         if *KERNEL_SKIPS_FREED_TABLES {
             empty_entries.for_each(&pagemap, span_of(vma), &mut regions, &mut add).ok()?;
         }

@@ -1,4 +1,8 @@
 //! Dirty-page scans across all processes of a container.
+//!
+//! Some memory is *left to CRIU*: it isn't pre-copied, and CRIU dumps it during the freeze. A
+//! *direct read* is direct I/O into a process's memory, which the device writes without marking the
+//! pages dirty. [`super::direct`] explains how scans find those writes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -73,8 +77,9 @@ impl DirtyPageTracker {
     pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
-        // While frozen, search for memfds only if a known one has moved. The search would lengthen
-        // the freeze, and there is no time left to pre-copy what it finds.
+        // While frozen, search for memfds only if a known one can no longer be opened where it was
+        // found. The search would lengthen the freeze, and there is no time left to pre-copy new
+        // memfds.
         if self.with_files && !(frozen && self.memfds.are_current()) {
             self.memfds.discover(&pids);
         }
@@ -89,12 +94,14 @@ impl DirtyPageTracker {
             previously_tracked.values().map(|tracked| tracked.identity.process).collect();
         let mut processes = self.scan_processes(pids, &mut previously_tracked, frozen)?;
 
-        // Wait for the direct reads that the first scan has met. Otherwise the next scans would
-        // have to recheck all memory.
+        // The first scan finds every page dirty, so a direct read in flight could be writing to any
+        // of them. Wait for such reads to end, or the next scans would have to recheck all memory.
         if is_first_scan {
             wait_for_reads(self.tracked.values_mut().map(|tracked| &mut tracked.recent));
         }
 
+        // Add each shared memory segment to the scan of one process that maps it, except for the
+        // segments that are already pre-copied as memfds.
         let in_memory = self.memfds.ids().filter(|[device, _]| is_shared_memory(*device));
         let precopied_inodes: Vec<u64> = in_memory.map(|[_, inode]| inode).collect();
         self.shared.assign_segments(&mut processes, &precopied_inodes);
@@ -103,7 +110,7 @@ impl DirtyPageTracker {
         // `compare` completes a scan.
         let is_in_scan = |process: u32| processes.iter().any(|found| found.process == process);
         self.exited.extend(previous_processes);
-        self.exited.retain(|number| !is_in_scan(*number));
+        self.exited.retain(|process| !is_in_scan(*process));
 
         let exited = self.exited.clone();
         Ok(MemoryScan { processes, exited, is_exact: frozen, ..MemoryScan::default() })
@@ -208,7 +215,8 @@ impl DirtyPageTracker {
                 // The process's memory is left to CRIU.
                 Ok(None) => {}
                 Err(cause) if frozen => return Err(ScanError::Process { pid, cause }),
-                // The process has just exited.
+                // A running process that can't be scanned has most likely just exited, so it is
+                // omitted.
                 Err(_) => {}
             }
         }
@@ -238,17 +246,20 @@ impl DirtyPageTracker {
             tracked.scan_file_mappings(pid, &mut found)?;
         }
 
-        // These pages can change without being marked dirty, so `compare` must checksum them.
+        // The targets of direct reads and the pages of private file mappings can change without
+        // being marked dirty. Add them to `unmarked`, the pages that `compare` must checksum.
         let direct_read_pages = tracked.recent.pages_to_recheck(started);
         tracked.unmarked = tracked.unmarked.union(&direct_read_pages).union(&tracked.files);
 
+        // Also report the pages that an earlier, uncompleted scan found dirty, if they still exist.
         let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));
         // The scan has cleared the kernel's dirty bits, so remember the pages until `compare`
         // completes the scan.
         tracked.pending_dirty = written.clone();
 
-        // A direct read that was in flight when the pages were protected has either completed or is
-        // still detectable now.
+        // A direct read may still be writing to the pages that were just found dirty, so record
+        // them for the next scans to recheck. Looking for such reads only after the scan is safe:
+        // one that was in flight during the scan has either completed or is still detectable.
         if !frozen && may_have_pinned_pages(pid) {
             tracked.recent.record(Instant::now(), found.written);
         }

@@ -105,8 +105,9 @@ impl TrackedProcess {
                 self.scan_protected(pid).map(Some)
             }
             DirtyTracking::SoftDirty if fresh => {
-                // Later writes set a soft-dirty bit. Pages that are already present count as dirty
-                // anyway.
+                // In a process's first scan, all present pages count as dirty anyway. So the bits
+                // can be cleared before they are read, without stopping the process: any later
+                // write sets its bit again.
                 entries::clear(pid)?;
                 self.read_soft_dirty(pid, &mappings(pid)?).map(Some)
             }
@@ -143,7 +144,8 @@ impl TrackedProcess {
         }
 
         let stopped = with_threads_stopped(pid, || {
-            // Another process in the same memory could still write.
+            // Another process that shares the address space isn't stopped, and its writes between
+            // the two steps would be lost. So clear the bits only if there is none.
             let has_no_other_writer = is_alone_in_memory(pid).unwrap_or(false);
             let found = self.read_soft_dirty(pid, mappings)?;
             if has_no_other_writer {
@@ -151,6 +153,7 @@ impl TrackedProcess {
             }
             Ok(found)
         });
+        // The outer error means that the threads couldn't be stopped.
         stopped.unwrap_or_else(|_| self.read_soft_dirty(pid, mappings))
     }
 
@@ -200,8 +203,8 @@ impl TrackedProcess {
             }
         }
 
-        // The mapping isn't tracked yet. Register it, report all of its pages as dirty, and protect
-        // them for the next scan.
+        // The mapping isn't tracked yet, so try to register it. If that can never work, `register`
+        // adds it to `unregistrable`, and it is left to CRIU.
         let registered = self.register(span);
         let mapping = Ranges::from_iter([span]);
         let is_unregistrable = self.unregistrable.intersect(&mapping) == mapping;
@@ -209,6 +212,8 @@ impl TrackedProcess {
             return Ok(false);
         }
 
+        // Nothing is known about earlier writes, so all pages count as dirty. If the registration
+        // has failed only for now, they stay unprotected, and the next scan tries again.
         let present = pagemap.scan_all_dirty(span, found)?;
         if registered {
             self.protect(&present);

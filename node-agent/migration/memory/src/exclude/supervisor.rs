@@ -1,4 +1,7 @@
 //! The seccomp supervisor thread that emulates CRIU's intercepted syscalls.
+//!
+//! CRIU reads `/proc/PID/pagemap` to find the pages to dump. A seccomp filter in CRIU forwards
+//! those queries to this thread, which hides the *excluded* memory that Dray transfers itself.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -41,8 +44,9 @@ pub fn exclude_memory(
     excluded: ExcludedMemory,
 ) -> Result<Arc<AtomicBool>, InjectError> {
     let active = Arc::new(AtomicBool::new(false));
-    // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`, the gate cannot block CRIU, which then dumps
-    // the memory too. That is slow but harmless.
+    // The gate is a file that pauses CRIU when CRIU opens it, at the point of the dump where the
+    // filter can be injected. That needs `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`. Without a gate, CRIU
+    // dumps the memory too, which is slow but harmless.
     let Ok(mut gate) = Gate::create(images) else { return Ok(active) };
     let session = InjectionSession::open(criu)?;
     let criu = SupervisedCriu::new(criu)?;
@@ -50,7 +54,8 @@ pub fn exclude_memory(
 
     let run = move || {
         raise_priority(THIS_THREAD);
-        // Only this thread traces CRIU. If installing the filter fails, CRIU dumps the memory too.
+        // Wait for CRIU to reach the gate, and inject the filter with ptrace. Only this thread
+        // traces CRIU. If the injection fails, CRIU dumps the memory too.
         if let Ok(listener) = filter::install_at(&mut gate, session, criu.process.as_fd()) {
             active_flag.store(true, Ordering::Relaxed);
             let segments = excluded_segments(&excluded);

@@ -137,7 +137,8 @@ impl RestoredProcess {
         let excluded = stored.excluded.intersect(&anonymous);
         let uffd = Uffd::new(fd).map_err(self.failed_to("enable the userfaultfd events"))?;
         let (registered, unsupported) = self.register(&uffd, &excluded, &stored.pages)?;
-        // These pages will never fault: they exist already, or their mapping isn't registered.
+        // These pages will never fault, because they exist already or their mapping isn't
+        // registered. So they must be written eagerly, before the process runs.
         let eager = self
             .present(&excluded)?
             .union(&unsupported)
@@ -149,6 +150,8 @@ impl RestoredProcess {
     /// Registers the mappings that have pages in the page store with the userfaultfd. Returns the
     /// registered ranges, and the stored pages in mappings that userfaultfd doesn't support
     /// (droppable mappings, shadow stacks), which must be filled before the process runs.
+    ///
+    /// `excluded` is the anonymous memory that was left out of CRIU's dump, for the pager to fill.
     fn register(
         &self,
         uffd: &Uffd,

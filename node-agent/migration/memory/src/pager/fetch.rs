@@ -99,13 +99,15 @@ impl<'a> Fetcher<'a> {
     /// pages to the page store, and requests more. Returns the received pages by their addresses on
     /// the source node.
     pub(super) fn receive(&mut self, store: &UnsealedStore) -> Result<Vec<Span>, ServeError> {
+        // Switch to the newest agent connection that the shim has passed, if there is one.
         while let Some(raw_fd) = self.receive_connection() {
             self.disconnect();
             self.connection = Some(PagerConnection::new(adopt(raw_fd)));
         }
 
         let mut received = Vec::new();
-        // A response borrows the buffer while `self` stores it.
+        // Move the buffer out of `self`, because a response borrows it while `store_response` needs
+        // `&mut self`.
         let mut buffer = std::mem::take(&mut self.buffer);
         while let Some(connection) = &self.connection {
             match connection.recv_response(&mut buffer) {
@@ -136,8 +138,8 @@ impl<'a> Fetcher<'a> {
         (length == bytes.len()).then(|| RawFd::from_ne_bytes(bytes))
     }
 
-    /// Writes the pages of a response to the page store, as far as they are still absent. Returns
-    /// the addresses that the response covers, or `None` if it has no pages.
+    /// Writes those pages of a response that haven't arrived before to the page store. Returns the
+    /// addresses that the response covers, or `None` if it has no pages.
     fn store_response(
         &mut self,
         store: &UnsealedStore,

@@ -1,5 +1,9 @@
 //! The main loop of the pager (userfaultfd handler), which handles a restored container's page
 //! faults and fills all other pages in the background.
+//!
+//! To *fill* a page is to copy it from the page store into a restored process. A *client* is the
+//! address space of one such process. In a post-copy migration, some pages are still on the source
+//! node, and the [`Fetcher`] must first bring them into the page store.
 
 mod copy;
 mod events;
@@ -153,8 +157,9 @@ impl<'a> FaultServer<'a> {
         let started = Instant::now();
         loop {
             self.clients.retain(|client| !client.gone && !client.space.is_filled());
-            // The kernel sends no event when a process exits, so look for that before each wait.
-            if self.clients.is_empty() || (pause != PollTimeout::None && self.all_exited()) {
+            // The kernel sends no event when a process exits, so check for exits before each wait.
+            let is_about_to_wait = pause != PollTimeout::None;
+            if self.clients.is_empty() || (is_about_to_wait && self.all_exited()) {
                 return Ok(self.stats);
             }
 
@@ -163,6 +168,7 @@ impl<'a> FaultServer<'a> {
                 std::thread::yield_now();
             }
 
+            // The steps below set this flag if one of their operations fails temporarily.
             self.needs_retry = false;
             self.poll_events(pause)?;
             let resolved_all_faults = self.handle_faults()?;
@@ -172,6 +178,8 @@ impl<'a> FaultServer<'a> {
                 made_progress = self.fill_next_chunk()?;
             }
 
+            // Don't wait while the work goes well. Wait long if nothing can be done until the
+            // source sends pages. Otherwise a fault or a fill is unfinished, so try again soon.
             let only_waits_for_source =
                 !made_progress && !self.needs_retry && self.fetcher.has_absent_pages();
             pause = if resolved_all_faults && made_progress {

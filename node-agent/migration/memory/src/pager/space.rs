@@ -129,11 +129,14 @@ impl AddressSpace {
         match change {
             MappingChange::Removed(span) => {
                 self.missing.remove(span);
+                // Discarded pages must read as zeros, so a deferred remap must not bring them back.
                 for remap in self.deferred.iter_mut() {
                     remap.missing.remove(span);
                 }
             }
             MappingChange::Unmapped(span) => {
+                // Deferred remaps keep their pages. This may be the late event that frees their
+                // destination, and it then refers to the memory that was there before them.
                 self.missing.remove(span);
                 self.registered.remove(span);
                 self.vacated.remove(span);

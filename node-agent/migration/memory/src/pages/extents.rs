@@ -87,6 +87,8 @@ impl Extents {
             span.end = next.end;
         }
 
+        // The preceding neighbor needn't be removed: the merged range has the same start address,
+        // and so overwrites it.
         if let Some((start, before)) = self.0.range(..span.start).next_back()
             && before.end == span.start
             && before.offset + (span.start - start) == offset

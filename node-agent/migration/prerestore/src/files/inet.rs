@@ -1,5 +1,8 @@
 //! TCP and UDP sockets (ip(7), ipv6(7)). Unread datagrams are dropped, as a network might drop
 //! them.
+//!
+//! The *copy* is the container that is being built on the migration's target. Restoring makes no
+//! system calls itself: `call!` appends each to a [`Script`], which the copy runs later.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -72,13 +75,14 @@ impl InetSocket {
         let settings = Settings::read(socket, &fd, raw)?;
         let [mut local, peer] = addresses(socket)?;
 
-        let error: i32 = sock.get("sk_err")?;
+        let pending_error: i32 = sock.get("sk_err")?;
         let role = match (socket.kind, socket.state) {
             (libc::SOCK_DGRAM, state) => Role::Udp { peer: (state == ESTABLISHED).then_some(peer) },
             (_, CLOSED) if sock.get::<u8>("sk_shutdown")? == BOTH_WAYS => {
-                // The socket has given up its port, but getsockname(2) still shows this one.
+                // The connection has ended and the socket is no longer bound, but getsockname(2)
+                // still shows the old port, from `inet_sport`. The copy must show that port too.
                 local.set_port(u16::from_be(socket.read_as("inet_sock")?.get("inet_sport")?));
-                Role::read_finished(socket, peer, error)?
+                Role::read_finished(socket, peer, pending_error)?
             }
             (_, SYN_SENT) => Role::Connecting { peer, sequence: tcp::initial_sequence(socket)? },
             (_, CLOSED) => Role::Unconnected,
@@ -86,14 +90,17 @@ impl InetSocket {
             _ => Role::Connection(Connection::read(socket, &fd, [local, peer], raw.survey)?),
         };
 
-        require(role.can_restore_error(error), Unsupported::SocketFeature("sk_err"))?;
+        require(role.can_restore_error(pending_error), Unsupported::SocketFeature("sk_err"))?;
         let has_chosen_buffers = socket.has_chosen_buffers()?;
         role.check_nothing_left_behind(socket, &fd)?;
 
-        let is_busy = matches!(&role, Role::Connection(connection) if connection.is_busy());
+        // Record the buffer sizes only if those of a new socket won't do: the task has set its own,
+        // or the connection's queued data or receive window might not fit.
+        let may_need_larger_buffers =
+            matches!(&role, Role::Connection(connection) if connection.is_busy());
         let shares_port =
             sock.is_set("sk_reuseport_cb")? || sock.is_set("__sk_common.skc_reuseport")?;
-        let buffers = (has_chosen_buffers || is_busy).then_some(socket.buffers()?);
+        let buffers = (has_chosen_buffers || may_need_larger_buffers).then_some(socket.buffers()?);
         Ok(Self { local, role, shares_port, settings, buffers })
     }
 
@@ -117,17 +124,21 @@ impl InetSocket {
         };
         call!(script, socket(family, kind | libc::SOCK_NONBLOCK, 0)).returning(fd);
         self.settings.owner.restore(fd, script);
+        // `activate` sets the `SET_LAST` options, which the steps below would overwrite or be
+        // hindered by.
         self.settings.set_options(fd, |option| !SET_LAST.contains(&option), script)?;
 
         match &self.role {
             Role::Connection(connection) => self.repair_connection(connection, fd, script)?,
             Role::Finished { peer, is_reset } => {
-                // Port zero means that there never was a connection.
+                // Recreate an ended connection by connecting in repair mode and faking a reset from
+                // the peer. Skip that if there never was a connection, which port zero marks.
                 if peer.port() != 0 {
                     tcp::reset(fd, [self.local, *peer], spare_fd, script)?;
                 }
                 if !*is_reset {
-                    // The reset has left an `ECONNRESET` that the original doesn't have.
+                    // The faked reset leaves `ECONNRESET` pending, which the original socket
+                    // doesn't have.
                     clear_pending_error(fd, script);
                 }
                 call!(script, shutdown(fd, libc::SHUT_RDWR)).tolerating(libc::ENOTCONN);
@@ -239,15 +250,17 @@ fn clear_pending_error(fd: i32, script: &mut Script) {
     call!(script, getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, [0_u32], [4_u32]));
 }
 
-/// Refuses IP options, multicast groups, BPF programs that choose a listener, corked UDP data, TCP
-/// authentication, kTLS and urgent data.
+/// Fails if a socket uses a feature that the copy can't recreate. Each feature shows as a nonzero
+/// member of one of the kernel's structs.
 pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     let inet = socket.read_as("inet_sock")?;
+    // Multicast groups and IP options.
     require_unset(&inet, &["mc_list"])?;
     if inet.is_set("inet_opt")? {
         require_unset(&inet.follow("inet_opt", "ip_options_rcu")?, &["opt.optlen"])?;
     }
 
+    // IPv6 options, and multicast and anycast groups.
     if socket.family == libc::AF_INET6 {
         require_unset(
             &inet.follow("pinet6", "ipv6_pinfo")?,
@@ -255,19 +268,23 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
         )?;
     }
 
+    // A BPF program that chooses among the sockets that share a port.
     if socket.sock.is_set("sk_reuseport_cb")? {
         require_unset(&socket.sock.follow("sk_reuseport_cb", "sock_reuseport")?, &["prog"])?;
     }
+    // Corked UDP data. The remaining checks apply only to TCP.
     if socket.kind == libc::SOCK_DGRAM {
         return require_unset(&socket.sock, &["sk_write_queue.qlen"]);
     }
 
     let tcp = socket.read_as("tcp_sock")?;
-    // A kernel that is built without a feature lacks its member.
-    let keys: Vec<_> =
+    // TCP authentication keys. A kernel that is built without MD5 signatures or TCP-AO lacks that
+    // member, so check only those that exist.
+    let key_members: Vec<_> =
         ["md5sig_info", "ao_info"].into_iter().filter(|member| tcp.has(member)).collect();
-    require_unset(&tcp, &keys)?;
+    require_unset(&tcp, &key_members)?;
 
+    // An upper layer protocol such as kTLS, and urgent data.
     require_unset(&tcp, &["inet_conn.icsk_ulp_ops", "urg_data"])
 }
 

@@ -1,4 +1,8 @@
 //! Pipes (pipe(7)), including the container's standard streams.
+//!
+//! Restoring makes no system call here: `call!` appends one to the *script* that the restored
+//! processes later run on the target. A *parked* descriptor has been moved to a number that the
+//! task doesn't use, where it waits to be installed at the task's own numbers.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -55,8 +59,9 @@ impl Pipe {
         !self.data.is_empty()
     }
 
-    /// Creates the pipe with its unread data, and returns its parked ends. A standard stream exists
-    /// already, as one of `streams`.
+    /// Adds the calls that create the pipe and write its unread data back, and returns its parked
+    /// ends. A standard stream's pipe exists already, as one of `streams`, and only gets its owner
+    /// and capacity.
     pub(super) fn create(&self, streams: &[Place], tables: &mut Tables<'_>) -> Result<Ends> {
         let ends = match self.stream {
             Some(stream) => {
@@ -66,8 +71,8 @@ impl Pipe {
                 Ends { reader: end, writer: end }
             }
             None => {
-                // The two descriptors are known in advance, so the array that pipe2(2) fills is
-                // never read.
+                // The kernel picks the lowest free descriptors, which `next_fd` predicts. So the
+                // array that pipe2(2) fills is never read.
                 let reader = tables.next_fd();
                 let writer = tables.next_fd();
                 call!(tables.script, pipe2([0_u32; 2], libc::O_NONBLOCK));

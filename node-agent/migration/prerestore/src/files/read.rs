@@ -1,4 +1,5 @@
-//! Finds out what each file is, and reads it.
+//! Reads the state of a container's open files on a migration's source, mostly from the kernel's
+//! own structs, so that the *copy* of the container on the target can open them again.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -64,6 +65,7 @@ pub(crate) fn read(
         homes.iter().map(|home| survey.open(*home)?.read()).collect::<Result<Vec<_>>>()
     });
     let found = results.into_iter().collect::<Result<Vec<_>>>()?;
+    // The copy needs a few extra descriptors while it is built, within its limit of open files.
     survey.ensure_spare_fds()?;
 
     let mut files = Files {
@@ -74,7 +76,8 @@ pub(crate) fn read(
     };
     let mut may_have_locks = false;
     for Found { file, pipe, may_be_locked } in found.into_iter().flatten() {
-        // Each end reports its pipe, but only a readable one shows the data, so that one wins.
+        // Both ends of a pipe report the pipe, but only a readable end includes the buffered data.
+        // So keep the report that has data, or else the first one.
         if let Some((inode, pipe)) = pipe
             && (pipe.has_data() || !files.pipes.contains_key(&inode))
         {
@@ -109,13 +112,18 @@ impl RawFile<'_> {
         }
 
         require(!self.has_lease()?, Unsupported::Lock)?;
+
+        // Find out where the descriptor's link in `/proc` leads. The resolver caches the result by
+        // mount and dentry.
         let mount_and_dentry = [self.file.get("f_path.mnt")?, self.file.get("f_path.dentry")?];
         let link = || self.process.proc_path(format_args!("fd/{}", self.fd));
         let linked = self.survey.resolver.resolve(mount_and_dentry, link)?;
 
+        // An unnamed file is a memfd, anonymous shared memory or a deleted file.
         if let Linked::Unnamed(file) = &linked {
             return Ok(Kind::Plain(self.unnamed_object(file)?));
         }
+        // The link of a pipe or an anonymous inode has a text such as `pipe:[123]`, not a path.
         if allows_io
             && let Linked::Other(link_text) = &linked
             && let Some(kind) = self.classify_by_link(link_text.to_str().unwrap_or_default())?
@@ -125,7 +133,8 @@ impl RawFile<'_> {
 
         // All other files must have a path by which the copy can open them.
         let file = linked.named()?;
-        // A position in a directory may mean another entry on the target.
+        // Refuse a directory that is partly read, because its position may refer to another entry
+        // on the target.
         let is_being_listed = file_type == libc::S_IFDIR && self.file.is_set("f_pos")?;
         require(!is_being_listed, Unsupported::File(file.path().into()))?;
         Ok(Kind::Plain(Object::Named(file)))
@@ -229,7 +238,7 @@ impl RawFile<'_> {
     /// signal.
     fn recipient(&self) -> Result<Option<SignalRecipient>> {
         // Since Linux 6.12, `f_owner` is a pointer that stays null until it is needed. Reading
-        // `f_owner.pid` then fails.
+        // `f_owner.pid` fails on those kernels, so check the pointer instead.
         let is_used = match self.file.is_set("f_owner.pid") {
             Ok(has_owner) => has_owner || self.file.is_set("f_owner.signum")?,
             Err(_) => self.file.is_set("f_owner")?,
@@ -246,6 +255,7 @@ impl RawFile<'_> {
             return Ok(Some(SignalRecipient { kind, process: 0, users: [0; 2], signal }));
         }
 
+        // The kernel has reported the host's IDs. Translate them into the container's.
         let Survey { container, spec, .. } = self.survey;
         let process = container.by_pid(pid).ok_or(Unsupported::Signal(libc::SIGIO))?.id;
         let [real_user, effective_user] = users;

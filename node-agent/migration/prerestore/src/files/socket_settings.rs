@@ -30,8 +30,8 @@ impl Settings {
         let has_peek_offset = sock.get::<u32>("sk_peek_off")?.cast_signed() >= 0;
         require(!has_peek_offset, Unsupported::SocketFeature("sk_peek_off"))?;
 
-        // Some options are read only from listeners, and a socket may have got them before it
-        // calls listen(2).
+        // Some options are read only if `listens` is set. A program may set them before it calls
+        // listen(2), so also count a socket that could still become a listener.
         let may_listen_later = *state == CLOSED && !sock.is_set("sk_shutdown")?;
         let handle = Socket {
             fd: fd.as_fd(),
@@ -41,7 +41,8 @@ impl Settings {
             listens: *state == LISTENING || may_listen_later,
         };
 
-        // A server may have thousands of connections, whose options are mostly the same.
+        // A server may have thousands of connections, whose options are mostly the same, so a cache
+        // saves reading them from each.
         let options = if *protocol == IPPROTO_TCP && *state == ESTABLISHED {
             raw.survey.option_cache.options(&handle, socket)?
         } else {

@@ -41,8 +41,12 @@ struct ProcessTable {
 }
 
 impl<'a> Tables<'a> {
-    /// Models the copy's descriptor tables, which must become the `wanted` ones. They start empty,
-    /// except for the descriptors `held_by_init`. The caller must park those first.
+    /// Models the descriptor tables of the processes that are being restored. `wanted` has each
+    /// process's table as it was on the source, and refers to `file_count` open files in all. The
+    /// tables start empty, except for the descriptors `held_by_init`, which the caller must park
+    /// first.
+    ///
+    /// Fails if `wanted`, which comes from another node, numbers its files inconsistently.
     pub(super) fn new(
         wanted: &BTreeMap<Id, Table>,
         file_count: usize,
@@ -54,8 +58,10 @@ impl<'a> Tables<'a> {
         for (&process, descriptors) in wanted {
             let table = processes.entry(process).or_default();
             for (&fd, descriptor) in descriptors {
-                // Files are numbered in the order in which they appear, so a new one has the next
-                // number. Its first descriptor is its home, where it will be created.
+                // The source numbers the files in the order in which this loop meets them. So a
+                // descriptor refers either to a file seen before, or to number `homes.len()`. In
+                // that case, it is the file's first descriptor: its *home*, where the file will be
+                // created.
                 require(fd >= 0 && descriptor.file <= homes.len(), Error::Invalid("descriptor"))?;
                 if descriptor.file == homes.len() {
                     homes.push(Place { process, fd });

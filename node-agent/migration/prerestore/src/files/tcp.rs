@@ -2,6 +2,9 @@
 //!
 //! Repair mode knows only established connections. One that is closing is restored as it was before
 //! its FINs, and then sends or receives them again.
+//!
+//! The functions that take a [`Script`] make no system calls themselves. They append the calls to
+//! the script, which the target later runs in the restored process.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -91,6 +94,8 @@ impl Connection {
         [local, peer]: [SocketAddr; 2],
         survey: &Survey<'_>,
     ) -> Result<Self> {
+        // TCP goes on while the task is frozen. If both ends are in the task, stop their traffic,
+        // or data could move between the reading of one end and that of the other.
         if is_within_task(local, peer) {
             survey.block_loopback()?;
         }
@@ -108,7 +113,8 @@ impl Connection {
         let outgoing = Outgoing::read(&tcp, fd, has_own_fin)?;
 
         // A packet that arrived while the queues were read would make them disagree with the
-        // sequence numbers.
+        // sequence numbers in `tcp`. So read the numbers again, and give up if more data has been
+        // received (`rcv_nxt`) or acknowledged (`snd_una`).
         if !incoming.unread.is_empty() || !outgoing.is_empty() {
             let reread = socket.read_as("tcp_sock")?;
             for member in ["rcv_nxt", "snd_una"] {
@@ -183,7 +189,8 @@ impl Connection {
             call!(script, shutdown(fd, libc::SHUT_WR));
         }
 
-        // Without a FIN, the task itself has shut down the receiving side.
+        // A FIN from the peer shuts down the receiving side, and has been replayed above. If that
+        // side is shut down without a FIN, the task did it, so repeat the task's call.
         if incoming.is_shut_down && !incoming.has_fin {
             call!(script, shutdown(fd, libc::SHUT_RD));
         }
@@ -206,12 +213,14 @@ impl Connection {
 
         let set_route = |route: &[u8], script: &mut Script| {
             call!(script, setsockopt(fd, libc::IPPROTO_IP, libc::IP_OPTIONS, route, route.len()));
-            // This also drops the cached route.
+            // Setting `SO_DONTROUTE` also drops the socket's cached route, so that the changed
+            // source route takes effect.
             set_flag(fd, (libc::SOL_SOCKET, libc::SO_DONTROUTE), !route.is_empty(), script);
         };
-        // RFC 7323 limits the scale to 14.
+
+        // The forged segment announces the window that the peer has last announced. A TCP header
+        // has the window shifted right by the peer's scale, which RFC 7323 limits to 14.
         let scale = self.negotiated.window_scales.map_or(0, |[peer, _]| peer.min(14));
-        // This is the window that the peer has last announced.
         let [_, send_window, ..] = self.window;
         let fin = Segment {
             from: self.peer,

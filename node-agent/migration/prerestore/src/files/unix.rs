@@ -1,5 +1,9 @@
-//! Unix sockets (unix(7)). Each is made again by the calls, the process and the user that first
-//! made it, so that addresses and `SO_PEERCRED` stay the same.
+//! Reads Unix sockets (unix(7)) on a migration's source, and recreates them in the *copy*, the
+//! container that the target builds. Each is made again by the system calls, the process and the
+//! user that first made it, so that addresses and `SO_PEERCRED` stay the same.
+//!
+//! A new socket is first *parked* at a descriptor that the task doesn't use, and then *installed*
+//! at the descriptors that the task has for it.
 
 mod queue;
 
@@ -284,7 +288,8 @@ impl<'a> End<'a> {
     /// and accept(2). Fails if neither can recreate it.
     fn origin(self, files: &'a [OpenFile]) -> Result<Origin<'a>> {
         let Some(peer_id) = self.link.peer else {
-            // The other end is closed. A pair can stand in, but gives this end no address.
+            // The other end is closed, which a socket pair with one closed end can imitate. But the
+            // ends of a pair have no address, so this end must not have one.
             require(self.socket.address.is_none(), Unsupported::UnixConnection)?;
             return Ok(Origin::Pair { peer: None });
         };
@@ -292,7 +297,7 @@ impl<'a> End<'a> {
         let is_mutual = peer.link.peer == Some(self.id) && peer.id != self.id;
         require(is_mutual, Unsupported::UnixConnection)?;
 
-        // A pair has no addresses, and one creator.
+        // The ends of a socket pair have no addresses, and the same process and user made both.
         let has_address = self.socket.address.is_some() || peer.socket.address.is_some();
         if !has_address && self.link.maker == peer.link.maker {
             return Ok(Origin::Pair { peer: Some(peer) });
@@ -387,9 +392,10 @@ impl Actor {
 
         require(socket.sock.is_set("sk_peer_cred")?, Unsupported::UnixConnection)?;
 
-        // The kernel fills a short buffer with just the host PID. After a restore by CRIU, a BPF
-        // program may answer in its place. That rejects a short buffer, and returns the IDs as the
-        // container sees them.
+        // Ask for the PID alone: the kernel fills a short buffer with just the host PID. But if
+        // CRIU has restored the socket earlier, a BPF program may answer `SO_PEERCRED` instead of
+        // the kernel. That program rejects a short buffer, and fills a whole one with the PID, UID
+        // and GID as the container sees them.
         let mut pid = [0; 4];
         let is_answered_by_bpf = sys::get(fd.as_fd(), PEER_CREDENTIALS, &mut pid).is_err();
         if is_answered_by_bpf {

@@ -55,14 +55,16 @@ impl AddressSpace {
 
         // Each new mapping keeps its overlap with one old mapping, and is extended from there.
         for (index, new) in mappings.iter().enumerate() {
-            let below = mappings[..index].last();
-            let Some(old) = self.best_old_mapping(new, below) else {
+            let neighbor_below = mappings[..index].last();
+            let Some(old) = self.best_old_mapping(new, neighbor_below) else {
                 additions.push(Change::Map(new.clone()));
                 continue;
             };
 
             let overlap = old.span.intersect(new.span);
             kept.insert(overlap);
+            // Remember which mappings stem from a fork. The kernel joins no new mapping to those,
+            // so a later diff must not try to extend them downward.
             if self.inherited.contains(overlap.start) {
                 inherited.insert(new.span);
             }
@@ -72,8 +74,8 @@ impl AddressSpace {
 
         // Unmapping comes first, to free the addresses for the rest.
         let mut changes: Vec<_> = self.spans().subtract(&kept).iter().map(Change::Unmap).collect();
-        // A zombie has no vDSO. Its copy keeps the one it has, because the other members of its
-        // session are forked from it.
+        // An empty `vdso` means that the source's process is a zombie. The target's process keeps
+        // its vDSO even so, because the other processes of its session are forked from it.
         let vdso = if vdso.is_empty() { &self.vdso } else { vdso };
         if self.vdso != vdso {
             changes.push(Change::MoveVdso { from: self.vdso.clone(), to: vdso.to_vec() });

@@ -19,11 +19,14 @@ use crate::{INIT, Id, files, system_v, unnamed};
 /// itself.
 const ADMIN_CAPABILITIES: u64 = 1 << 12 | 1 << 21;
 
-/// Fails if a running container has something that pre-restore doesn't support. This runs the
-/// readers that the container can't notice, and discards what they read.
+/// Fails if a running container has something that pre-restore doesn't support. Each kind of object
+/// has a `read` that fails on what it doesn't support. This function calls those that don't disturb
+/// the container, only for their errors, and discards what they read.
 pub(super) fn check_supported(container: &Container, spec: &Arc<SourceSpec>) -> Result<()> {
     let sandbox = &spec.sandbox;
-    // The copy needs a seccomp filter that denies rseq(2), whose registrations aren't restored.
+    // rseq(2) registrations aren't restored, so the container must have a seccomp filter that
+    // denies that call. It must also lack the capabilities to change what the target sets up by
+    // itself.
     let is_confined = !sandbox.filters.is_empty()
         && !sandbox.allows_rseq
         && sandbox.capabilities & ADMIN_CAPABILITIES == 0;
@@ -31,8 +34,9 @@ pub(super) fn check_supported(container: &Container, spec: &Arc<SourceSpec>) -> 
 
     let resolver = Resolver::new(spec);
     for process in container.0.values() {
-        // Besides init, only an `exec` command has its parent outside the container. It ends before
-        // the freeze, so the error is one that doesn't rule out pre-restore.
+        // Besides init, only an `exec` command has its parent outside the container (`parent` is
+        // 0). Such a command ends before the freeze, so fail with `Unsettled`, which the caller
+        // treats as inconclusive rather than as unsupported.
         require(process.parent != 0 || process.id == INIT, Unsupported::Unsettled)?;
         let mappings = Listing::read(process.pid, &resolver)?.complete()?;
         for ring in mappings.aio_rings {
@@ -42,14 +46,17 @@ pub(super) fn check_supported(container: &Container, spec: &Arc<SourceSpec>) -> 
         Settings::read(process, &resolver)?;
         ThreadState::read(&process.threads[0], process, spec)?;
     }
-    // Zombies are checked only in the freeze. They are short-lived, and in a running container each
-    // child that is newer than the list of processes would look like one.
+
+    // Check that forks can recreate the sessions and process groups. Zombies are left out until the
+    // freeze: they are short-lived, and in a running container each child that is newer than the
+    // list of processes would look like one.
     process_groups(container, &[])?;
     system_v::Unclaimed::read(container.init()?)?;
     Namespaces::read(container.init()?, &spec.container.mounts)?;
 
-    // So far the resolver has seen only mappings, and `files::check` adds the open files. Mapped
-    // memfds are pre-copied. All other files without a name must be small.
+    // Files without a name (memfds and deleted files) must be small, except for mapped memfds,
+    // which are pre-copied. The resolver collects the unnamed files that it meets. So far it has
+    // seen only mappings, and `files::check` adds the open files.
     let mapped_files = resolver.unnamed_files();
     files::check(container, &resolver)?;
     for (inode, file) in resolver.unnamed_files() {

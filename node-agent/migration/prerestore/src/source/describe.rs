@@ -1,4 +1,9 @@
 //! Collects the [`State`] from the readers of all kinds of objects.
+//!
+//! The state is what is read only once, while the container is frozen: open files, signals,
+//! credentials and registers. A `Follower` has tracked the container's memory until then. The
+//! scan's `resolver` describes the files that the readers come across, and its `budget` limits the
+//! size of the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,6 +63,9 @@ impl Describer {
 
         let processes = self.read_processes(follower, scan, threads)?;
         let zombies = zombies(container, follower.namespace)?;
+
+        // *Late* mappings are those that can be restored only during the freeze. They show which of
+        // the task's System V segments this container has attached.
         let mut late_mappings = Vec::new();
         for (id, listing) in listings {
             late_mappings.extend(listing.late.iter().map(|mapping| (container.0[id].pid, mapping)));
@@ -80,8 +88,12 @@ impl Describer {
             small_files: small_files(follower, resolver)?,
             transferred_files: resolver.transferred_files(),
         };
+        // A thread that was stopped in connect(2) must not repeat the call if the handshake has
+        // completed since, or it would get `EISCONN`.
         state.complete_connects();
 
+        // Even a frozen process can be killed, and what was read from its freed kernel structs
+        // would then be garbage.
         ensure_still_alive(container)?;
         Ok(state)
     }
@@ -105,6 +117,8 @@ impl Describer {
         let states = map_in_parallel(container.0.values(), |process| {
             vdso::ensure_unmodified(process, &kernel_vdso)?;
 
+            // Most memory is sent separately. The state has only the mappings that can't be
+            // restored before the freeze, such as those of files in volumes.
             let listing = &listings[&process.id];
             let present_pages = &follower.originals[&process.id].present;
             let memory = LateMemory::read(process.pid, listing, present_pages)?;
@@ -115,7 +129,9 @@ impl Describer {
             let threads = read_threads(process, stopped, resolver, host_clocks)?;
             let instruction_pointers =
                 threads.iter().map(|(_, registers)| registers.instruction_pointer());
-            let vdso = if self.replaces_vdso {
+            // If the target's kernel has another vDSO, the process needs a proxy at the old one's
+            // address, whose functions jump to the new one.
+            let vdso_proxy = if self.replaces_vdso {
                 Some(Proxy::read(process.pid, listing, instruction_pointers)?)
             } else {
                 None
@@ -125,7 +141,7 @@ impl Describer {
                 settings: resolver.budget.charge(Settings::read(process, resolver)?)?,
                 memory: resolver.budget.charge(memory)?,
                 aio: aio.collect::<Result<_>>()?,
-                vdso: resolver.budget.charge(vdso)?,
+                vdso: resolver.budget.charge(vdso_proxy)?,
                 filters: Filters::read(process, resolver)?,
                 threads,
             };

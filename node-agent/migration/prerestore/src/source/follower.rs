@@ -1,4 +1,8 @@
-//! Follows one container from round to round.
+//! Follows one container from round to round on the source: scans it, and sends what has changed to
+//! the *copy*, the container that the target is building.
+//!
+//! An [`Original`] is what the last scan found of one process. A [`Mirror`] records what the copy
+//! of that process has received so far. A round sends the difference between the two to a [`Sink`].
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -54,6 +58,8 @@ impl Follower {
         Ok(follower)
     }
 
+    /// Fails if the running container clearly uses something that pre-restore doesn't support.
+    ///
     /// A container that changes while it is read can fail the check for any reason, but hardly for
     /// the same one each time. So only a reason that every attempt gives counts.
     fn refuse_if_clearly_unsupported(&self) -> Result<()> {
@@ -70,7 +76,8 @@ impl Follower {
                 Err(Error::Os(cause)) if cause.kind() == ErrorKind::Unsupported => {
                     return Err(cause.into());
                 }
-                // The check was inconclusive, which leaves the decision to the freeze.
+                // The check was inconclusive, for example because a process was exiting
+                // (`Unsettled`). The check during the freeze will decide.
                 Err(_) => return Ok(()),
             }
         }
@@ -83,8 +90,7 @@ impl Follower {
     }
 
     /// Scans the running container. Returns an upper bound for the bytes of memory that the next
-    /// round sends. `originals` are the container's processes, and `mirrors` what their copies on
-    /// the target have so far.
+    /// round sends.
     pub(super) fn scan(&mut self) -> Result<u64> {
         let is_first_scan = self.originals.is_empty();
         let container = self.running_container()?;
@@ -96,7 +102,8 @@ impl Follower {
                 self.originals.insert(process.id, original);
             }
         }
-        // Direct I/O that began before the tracking did can still write to pages unnoticed.
+        // Direct I/O that began before the tracking did can still write to pages without marking
+        // them dirty, so wait for it to end before any page is sent.
         if is_first_scan {
             WriteTracker::wait_for_direct_reads(
                 self.originals.values_mut().map(|original| &mut original.tracker),
@@ -104,6 +111,8 @@ impl Follower {
         }
 
         self.add_zombie_leaders(&container);
+        // The resolver has collected the shared memory files that the scans came across. Find
+        // their changed pages.
         self.shared.update_files(&resolver);
         self.shared.compare_running(&self.originals);
 
@@ -125,7 +134,8 @@ impl Follower {
             map_in_parallel(self.take_originals(&container), |(process, mut original)| {
                 (process.id, original.scan_frozen(process, &resolver), original)
             });
-        // Errors are returned only at the end, so that no process loses its dirty tracking.
+        // `take_originals` has emptied `self.originals`. Put every process back before returning
+        // any error, so that none loses its dirty tracking.
         let mut listings = Vec::new();
         for (id, listing, original) in scanned {
             self.originals.insert(id, original);
@@ -212,15 +222,16 @@ impl Follower {
         let order = tree::creation_order(
             &self.originals.iter().map(|(id, original)| (*id, &original.layout.node)).collect(),
         );
-        // The scan has missed init, so it says nothing about which processes have exited.
+        // The order starts at init, so it is empty only if the scan has missed init. Such a scan
+        // says nothing about which processes have exited, so end none.
         if order.is_empty() {
             return Ok(order);
         }
 
-        let have = tree_of(&self.mirrors);
-        let want: Tree<'_> =
+        let copy_tree = tree_of(&self.mirrors);
+        let original_tree: Tree<'_> =
             order.iter().map(|id| (*id, &self.originals[id].layout.node)).collect();
-        let exits = tree::plan_exits(&have, &want);
+        let exits = tree::plan_exits(&copy_tree, &original_tree);
 
         for (process, thread) in &exits {
             // The exit of a main thread stands for that of its process.
@@ -253,8 +264,9 @@ impl Follower {
         Ok(owners.collect())
     }
 
-    /// These have to exist before their sessions' members, which would hold their IDs. So their
-    /// copies live until the freeze, without memory.
+    /// Adds the zombies that lead a session of living processes to `originals`. The copy must
+    /// create such a leader before its session's members, which would hold its ID. So the leader's
+    /// copy lives until the freeze, without memory.
     fn add_zombie_leaders(&mut self, container: &Container) {
         for leader in container.zombie_leaders(self.namespace) {
             self.originals.insert(leader.id, Original::new(&leader, self.spec.tracking));

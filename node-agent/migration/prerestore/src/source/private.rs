@@ -1,4 +1,5 @@
-//! A process's private memory.
+//! Sends a process's private memory to the *copy*, the container that the target builds. An
+//! [`Original`] is a process on the source, and its [`Mirror`] records what the copy has of it.
 //!
 //! The source keeps a checksum of each page that the copy has. Dirty tracking only says which pages
 //! are worth reading, and the checksums decide which are sent. So a fork, an exec or a reused PID
@@ -76,14 +77,16 @@ impl Original {
             require(blocker.is_none(), Unsupported::Aio)?;
         }
 
-        let private = listing.private();
-        let file_backed = private
+        let private_mappings = listing.private();
+        // The tracker must know which mappings have a file, because there a discarded page looks
+        // like a clean page in swap, and has to count as dirty.
+        let file_backed = private_mappings
             .iter()
             .filter(|mapping| mapping.backing != Backing::Anonymous)
             .map(|mapping| mapping.span)
             .collect();
 
-        let pages = self.tracker.scan_frozen(&spans(&private), &file_backed)?;
+        let pages = self.tracker.scan_frozen(&spans(&private_mappings), &file_backed)?;
         listing.guards = pages.guards.iter().collect();
         self.record_scan(process, &listing, pages)?;
         Ok(listing)
@@ -125,8 +128,9 @@ impl Original {
         Ok(())
     }
 
-    /// Reads `pages`, as far as the sink allows, and sends those that differ from the copy's.
-    /// Returns the pages that were read, whether or not they had to be sent.
+    /// Reads `pages` until the sink's allowance for this round is used up, and sends those that
+    /// differ from the copy's. Returns the pages that were read, whether or not they had to be
+    /// sent.
     fn send_pages(
         &self,
         id: Id,
@@ -141,7 +145,8 @@ impl Original {
 
         let mut read = Ranges::new();
         while let Some(part) = pages.split_off_first(sink.allowance()) {
-            // Zero pages are wanted too, because the copy may have something else there.
+            // Have `read_pages` report pages of zeros too, which it would otherwise skip. The copy
+            // may have other content there that must be overwritten.
             let keep_zeros_in = &part;
             let outcome = read_pages(self.pid(), &part, keep_zeros_in, &mut |batch| {
                 for (address, bytes) in batch.pages() {
@@ -154,8 +159,8 @@ impl Original {
                 Ok(())
             });
 
-            // Errors of reading are ignored: a running process may have exited, or unmapped the
-            // pages.
+            // Only a failure to send is an error. A read may fail because the running process has
+            // exited or unmapped the pages, which are then just missing from the result.
             if let Err(PageReadError::Sink(error)) = outcome {
                 return Err(error);
             }

@@ -1,5 +1,10 @@
-//! Shared memory. A scan compares the pages that may have been written with the checksums of the
-//! copy. Without a [`SharedWriteTracker`] that has seen every write, those are all pages.
+//! Finds and sends the changes in shared memory. The *original* is a shared memory file of the
+//! task, and the *copy* is its counterpart on the target. The source keeps a checksum of each page
+//! that the copy has.
+//!
+//! A scan compares the pages that may have been written with those checksums. Without a
+//! [`SharedWriteTracker`] that has seen every write, it compares all pages. A page that differs is
+//! *unsent*. A page that the copy may have, but that is now a hole or all zeros, is *stale*.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -218,7 +223,8 @@ impl SharedFile {
             usize::try_from(size_bytes.div_ceil(PAGE_BYTES)).map_err(io::Error::other)?;
 
         let compared = original.open().and_then(|file| {
-            // A running task could punch a hole, which reading it through a mapping would fill.
+            // Read through a mapping only if the task is frozen. A running task could punch a hole
+            // in the file, and reading that hole through a mapping would fill it again.
             let can_map = is_frozen && page_count <= MAPPED_PAGES_MAX;
             self.mapped =
                 if can_map { MappedFile::new(file.as_fd(), page_count).ok() } else { None };
@@ -256,7 +262,8 @@ impl SharedFile {
                 }
                 sink.pages(self.number, batch)
             });
-            // Pages of zeros aren't sent. The copy discards them instead.
+            // Pages of zeros weren't sent. Mark them as stale, so that the copy discards them and
+            // reads zeros there too. The previous `stale` pages were all discarded above.
             self.stale = match outcome {
                 Ok(outcome) => outcome.zero,
                 Err(PageReadError::Sink(error)) => return Err(error),

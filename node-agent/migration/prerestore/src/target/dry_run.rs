@@ -1,4 +1,5 @@
-//! Plans what a target would do, without a copy. This is the entry for fuzzers.
+//! Plans what a migration's target would do with a source's updates, without creating any process.
+//! This is the entry for fuzzers.
 
 use dray_inspect::spec::RestoreSecurityContext;
 use dray_process::ranges::Span;
@@ -13,10 +14,11 @@ use crate::state::{Baseline, TaskState};
 use crate::timers::Clocks;
 use crate::update::Update;
 
-/// Checks and plans the updates of one container.
+/// Checks the updates of one container, and plans and encodes the system calls for each, without
+/// making them.
 ///
 /// # Errors
-/// Fails if a target would refuse one before it has made a call for it.
+/// Fails if a target would refuse an update before it has made any system call for it.
 pub fn dry_run(updates: &[Update]) -> Result<()> {
     // The values of this made-up target are arbitrary.
     let sandbox =
@@ -26,6 +28,7 @@ pub fn dry_run(updates: &[Update]) -> Result<()> {
     let mut model = Model::new(baseline, AddressSpace::blank(vec![Span::page(1 << 46)]));
 
     for update in updates {
+        // The last update carries the state that the source has read during the freeze.
         if let Update::Frozen(TaskState(states)) = update {
             let now = Clocks { monotonic_ns: 1, boot_ns: 1 };
             for state in states.values() {

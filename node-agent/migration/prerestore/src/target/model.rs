@@ -1,4 +1,8 @@
-//! What a container's copy has. Each change to the model comes with the script that makes it true.
+//! A model of the *copy*: the processes that the target builds while the container still runs on
+//! the source. The model records the copy's *layout*, which is its processes, threads and mappings.
+//!
+//! This module doesn't touch the copy. Each change to the model comes with a *script*, a list of
+//! system calls that the copy's threads run later to make the same change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,14 +112,15 @@ impl Model {
         };
         script.switch_to(id);
 
-        // Growing a descriptor table that threads share takes tens of milliseconds, which must not
-        // fall into the freeze.
+        // Grow the descriptor table ahead of time. Once threads share the table, growing it takes
+        // tens of milliseconds, which would lengthen the freeze when the files are opened.
         if process.file_table_size < layout.file_table_size {
             self.grow_file_table(layout.file_table_size, script);
             process.file_table_size = layout.file_table_size;
         }
 
-        // If the target's vDSO differs from the source's, it goes to an address of its own.
+        // The vDSO normally goes where the source has it. If the target's vDSO differs from the
+        // source's, the target has chosen another address for it, which the task doesn't use.
         let vdso = match &self.baseline.vdso {
             Some(replacement) => &replacement.spans,
             None => &layout.vdso,

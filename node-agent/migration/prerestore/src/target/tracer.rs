@@ -1,5 +1,9 @@
-//! Runs scripts in the copy's threads, which are stopped by ptrace(2) at all other times.
-//! Consecutive calls of one thread take one round trip.
+//! Runs scripts in the threads of the *copy*, the processes that the target builds for a migrating
+//! container. The threads are stopped by ptrace(2) at all other times.
+//!
+//! A *script* is a list of steps, each for one thread. Most steps are *calls*: system calls that
+//! the thread makes. Consecutive calls of one thread form a *batch*, which takes one ptrace round
+//! trip.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -73,7 +77,9 @@ impl Tracer {
                         }
                         batch.push(call);
                     }
+                    // The calls in the batch end the thread.
                     Step::Exited => self.run_batch_until_exit(thread, &take(&mut batch))?,
+                    // Start the batch without waiting, so that several processes work at once.
                     Step::InBackground => {
                         start_batch(self.tid(thread)?, &batch)?;
                         background.push((thread, take(&mut batch)));
@@ -84,6 +90,7 @@ impl Tracer {
                         }
                         self.run_batch(thread, &take(&mut batch))?;
                     }
+                    // This call is made only if the preceding call has returned zero.
                     Step::IfZero(call) => {
                         let last_result = self.run_batch(thread, &take(&mut batch))?;
                         if last_result == 0 {
@@ -136,7 +143,9 @@ impl Tracer {
             }
             Step::MoveToScratch { bytes } => self.move_to_scratch(thread, *bytes)?,
             Step::Spawned(id) => {
-                // A new thread starts in a ptrace stop, which may have been collected already.
+                // The preceding calls have created a thread or process, whose TID we learn from its
+                // initial ptrace stop. That stop is in `self.stopped` if it arrived while we waited
+                // for those calls.
                 let (child, _) = match self.stopped.pop_first() {
                     Some(stop) => stop,
                     None => next_stop()?,
@@ -153,6 +162,7 @@ impl Tracer {
                 setsockopt(&socket, sockopt::RcvBufForce, &(*receive_bytes as usize / 2))
                     .map_err(io::Error::from)?;
             }
+            // The `Expect` steps change nothing. They fail if the copy isn't as described.
             Step::ExpectSocket(path) => paths::expect_socket(tid, path)?,
             Step::ExpectAffinity(mask) => threads::expect_affinity(tid, mask)?,
             Step::ChooseSegmentId(id) => system_v::choose_next_id(tid, *id)?,

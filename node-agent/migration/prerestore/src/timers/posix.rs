@@ -1,4 +1,5 @@
-//! POSIX timers (timer_create(2)).
+//! Reads POSIX timers (timer_create(2)) on a migration's source, and recreates them in the *copy*,
+//! the container that the target builds.
 //!
 //! A timer whose signal is pending gets its past deadline again. The target's kernel then queues
 //! the signal and counts the overruns, so it doesn't matter if the timer expires while it is read.
@@ -76,6 +77,8 @@ impl Timer {
     fn read(timer: &KernelStruct, process: &Process) -> Result<Self> {
         let clock = timer.get::<u32>("it_clock")?.cast_signed();
         let notification: i32 = timer.get("it_sigev_notify")?;
+        // The signal's number and value are in the `struct sigqueue` that the kernel allocates with
+        // each timer.
         let queued = signal_of(timer)?;
         let signal = queued.get("info.si_signo")?;
         require(
@@ -149,6 +152,9 @@ impl Expiry {
         };
         let deadline_ns = timer.get::<u64>("it.real.timer._softexpires")?.cast_signed();
 
+        // A timer that isn't armed in the kernel may still be live: its signal is on its way, or it
+        // is periodic and waits to be rearmed. Such a timer is due, and keeps its past deadline, so
+        // that it fires again on the target.
         let is_expiring = has_undelivered_expiry(timer, &base)?;
         let is_due = deadline_ns <= now_ns && (is_expiring || timer.is_set("it_interval")?);
         if !is_due && !is_armed(timer, "it.real.timer")? {
@@ -157,8 +163,9 @@ impl Expiry {
 
         // Zero would disarm the timer.
         let duration = |ns: i64| Duration::from_nanos(ns.max(1).unsigned_abs());
-        // The clocks differ for a relative timer of the wall clock, which the kernel keeps on the
-        // monotonic one.
+        // Normally the deadline is on the timer's own clock, and is kept as the container sees it.
+        // But the kernel keeps a relative timer of the wall clock on the monotonic clock, so for
+        // such a timer, keep the remaining time.
         Ok(Some(if base_clock == clock {
             Self::At(duration(deadline_ns.saturating_add(offset_ns)))
         } else {

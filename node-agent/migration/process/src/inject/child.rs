@@ -82,11 +82,13 @@ impl ChildInjector {
         }
 
         let reply = receive(&child.socket);
-        // A child is reused only after a success, because it exits after a failure.
+        // A child is reused only after a success, because it exits after a failure. The idle list
+        // has only a weak reference, so that the child still ends after `CHILD_LIFETIME`.
         if reply.is_ok() {
             self.idle().push(Arc::downgrade(&child));
         } else {
-            // The tracee is free for another tracer only once this one has exited.
+            // Make the child exit, and wait for that, because no other tracer can attach to the
+            // tracee until then. Errors are ignored in favor of the session's own.
             let _has_hung_up = shutdown(&child.socket, Shutdown::Both);
             let _exited = wait_readable(&child.process, CHILD_REPLY_TIMEOUT);
         }

@@ -67,7 +67,8 @@ impl MappedFile {
             return Err(io::Error::last_os_error());
         }
 
-        // A forked helper would keep the file, its file system and their space in use.
+        // Keep the mapping out of child processes. A forked helper that inherited it would keep the
+        // file, its file system and their space in use.
         // SAFETY: the advice changes nothing in this process.
         unsafe { libc::madvise(start, length, libc::MADV_DONTFORK) };
         Ok(Self { address: start.expose_provenance(), pages })

@@ -56,6 +56,7 @@ pub(super) fn stage_mounts(
         let staged = dir.join(number.to_string());
         attach(&mount, &staged)?;
         if backing == MountBacking::Devices {
+            // This mount is the container's `/dev`. Its `null` covers the masked files below.
             staged_null = Some(stage_null(&staged, &dir.join("null"))?);
         }
         externals.push(ExternalMount { path: step.destination, backing, staged: Some(staged) });

@@ -48,8 +48,9 @@ pub(super) fn check_workload(
     if violations.is_empty() { Ok(()) } else { Err(Refusal::PolicyDenied { violations }) }
 }
 
-/// Refuses a change that takes a namespace beyond its number of tasks, objects or bytes, or further
-/// beyond.
+/// Refuses a change that takes a namespace over its limit of tasks, objects or bytes. `old` and
+/// `new` are its footprints before and after the change. A namespace that is already over a limit
+/// may stay there or shrink, but may not grow.
 pub(super) fn check_footprint(
     namespace: &str,
     policy: &NamespacePolicy,
@@ -66,7 +67,7 @@ pub(super) fn check_footprint(
         return deny("spec", format!("{} tasks", new.tasks), format!("maxTasks: {max_tasks}"));
     }
 
-    // There is a count only if the change adds objects.
+    // `objects_since` returns the namespace's new total, or `None` if the change adds no objects.
     if let Some(objects) = new.objects_since(old)
         && objects > u64::from(max_objects)
     {

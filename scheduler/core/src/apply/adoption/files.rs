@@ -1,4 +1,8 @@
-//! Adopts the nodes' images and checkpoints.
+//! Rebuilds the tables of images and checkpoints after the cluster has lost log entries.
+//!
+//! Each node *reports* the last assignment that it received. A node is *ahead* if that assignment
+//! comes from entries that the log has lost, so its report counts for more than the log. A *holder*
+//! is a node that stores an image or a checkpoint's file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,18 +50,22 @@ impl<'a> Adoption<'a> {
     fn merge_images(&self) -> BTreeMap<String, Image> {
         let mut images: BTreeMap<String, Image> =
             self.old.images().values().map(|record| (record.pinned(), record.clone())).collect();
-        // A node that is ahead may hold more than its assignment lists, but reports those images
-        // when it connects.
+        // What the log says about a node that is ahead is outdated, so remove the node from all
+        // holders, and add it back below from its assignment. It may hold more images than that
+        // lists, but reports them when it connects.
         let adopted_nodes = self.adopted_nodes();
         for record in images.values_mut() {
             record.holders.retain(|node| !adopted_nodes.contains(node));
         }
 
+        // Go from the oldest report to the newest.
         for (node, report) in self.ahead.iter().rev() {
             for ImageAssignment { reference, digest, holders: sources, .. } in
                 report.images.values()
             {
-                let new = Image {
+                // An assignment lacks an image's size and import time, so an image that the log
+                // doesn't know gets placeholders.
+                let placeholder = Image {
                     reference: reference.clone(),
                     digest: digest.clone(),
                     size_bytes: 0,
@@ -65,9 +73,10 @@ impl<'a> Adoption<'a> {
                     imported_ms: self.new.clock_ms,
                     charge: None,
                 };
-                let image = images.entry(new.pinned()).or_insert(new);
+                let image = images.entry(placeholder.pinned()).or_insert(placeholder);
 
-                // Only a node that lacks an image is told where to get it.
+                // Only a node that lacks an image is told where to get it, so a node without
+                // sources holds the image.
                 if sources.is_empty() {
                     image.holders.insert((*node).clone());
                 }
@@ -148,14 +157,15 @@ impl<'a> Adoption<'a> {
 
         let mut checkpoint = match known {
             Some(known) => known.clone(),
-            // Its origin is lost. Treat it as a user's, because those are never pruned.
+            // The assignment doesn't say why the checkpoint was taken. Treat it as a user's,
+            // because those are never pruned.
             None => Checkpoint {
                 reason: CheckpointOrigin::User,
                 ..checkpoint_of_file(&assigned.checkpoint, assigned.subject.clone(), node, file)
             },
         };
 
-        // A node that lacks the file says so when it connects.
+        // Assume that the node has the file. If it doesn't, it says so when it connects.
         checkpoint.holders.insert(node.clone());
         self.new.checkpoints.insert(checkpoint.name.clone(), checkpoint);
     }

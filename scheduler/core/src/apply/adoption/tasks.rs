@@ -1,4 +1,9 @@
-//! Decides which node owns each task.
+//! Decides which node owns each task, after the Raft log has lost entries.
+//!
+//! Each node *reports* the last assignment that it received. A node is *ahead* if that assignment
+//! comes from entries that the log has lost. A *claim* is a task in such a report, together with
+//! the node that had the right to run it. The claim with the highest epoch wins, and is *adopted*:
+//! merged into `self.new`, which starts as a copy of the log's state, `self.old`.
 //!
 //! A migration that no node has seen committed is dropped. That is an abort: the target never ran
 //! the task.
@@ -27,21 +32,24 @@ pub(super) struct Claim<'a> {
 pub(super) type Claims<'a> = BTreeMap<&'a TaskId, Claim<'a>>;
 
 impl<'a> Adoption<'a> {
-    /// Returns the winning claim for each task, and allocates the task's IP. A claim is evidence
-    /// that a node had the right to run the task.
+    /// Returns the winning claim for each task, and allocates the task's IP. A task that can't get
+    /// its IP is left out, so its node will stop it.
     pub(super) fn choose_claims(&mut self) -> Claims<'a> {
         let newest_first = self.usable_claims();
-        let mut claims = self.highest_epoch_claims(&newest_first);
+        let mut undecided = self.highest_epoch_claims(&newest_first);
 
+        // No claim may take the IP of a node, or of a task in a more recent report.
         let mut taken_ips: BTreeSet<_> =
             self.new.nodes.values().map(|node| node.overlay_ip).collect();
-        taken_ips.extend(self.ips_in_use(&claims));
+        taken_ips.extend(self.ips_in_use(&undecided));
 
         // Two tasks may claim one IP: a node that was cut off may still have a deleted task whose
-        // IP was reused. The task in the newer report gets it, so the tasks go in that order.
+        // IP was reused. The task in the newer report gets the IP, so visit the tasks in the order
+        // of `newest_first`. That list may name a task several times, but only the first visit
+        // finds the task in `undecided`.
         let mut winners = Claims::new();
         for id in newest_first.iter().map(|claim| &claim.task.task) {
-            let Some((id, claim)) = claims.remove_entry(id) else { continue };
+            let Some((id, claim)) = undecided.remove_entry(id) else { continue };
             let is_free = taken_ips.insert(claim.task.ip);
             let is_allocated = is_free && self.new.addresses.claim(claim.task.ip);
             if is_allocated {
@@ -100,6 +108,8 @@ impl<'a> Adoption<'a> {
         let mut claims: Vec<_> = report.tasks.values().map(|task| Claim { node, task }).collect();
 
         for sent in unfinished_committed(report) {
+            // After the phase `Committed`, the target has resumed the task, so it has heard of the
+            // commit and can make the claim itself.
             if sent.side != Side::Source || sent.phase != MigrationPhase::Committed {
                 continue;
             }
@@ -160,10 +170,13 @@ impl<'a> Adoption<'a> {
         for task in self.old.tasks().values() {
             let is_claimed = claims.contains_key(&task.id);
             let is_ip_taken = taken_ips.contains(&task.ip);
-            if !is_claimed && !self.is_on_ahead_node(task) && !is_ip_taken {
+            let keeps_record = !is_claimed && !self.is_on_ahead_node(task) && !is_ip_taken;
+            if keeps_record {
                 continue;
             }
 
+            // A claimed task is removed too, and is stored again from its claim below. A taken IP
+            // stays allocated, because a claimed task or a node uses it.
             self.new.tasks.remove(&task.id);
             if !is_ip_taken {
                 self.new.addresses.release(task.ip);
@@ -294,7 +307,8 @@ impl<'a> Adoption<'a> {
             self.new.migrations.put(migration);
         }
 
-        // The newest report is applied last.
+        // Apply the oldest report first, so that the newest one wins if both nodes of a migration
+        // report it.
         for (node, report) in self.ahead.clone().into_iter().rev() {
             for assigned in unfinished_committed(report) {
                 self.adopt_migration(node, assigned);
@@ -308,6 +322,7 @@ impl<'a> Adoption<'a> {
         let id = assigned.migration;
         let phase = assigned.phase;
         let (source, target) = source_and_target(reporter, assigned);
+        // Reports are untrusted, and a huge ID could exhaust the counter of migration IDs.
         if id.0 > COUNTER_MAX || !self.new.nodes.contains_key(source) {
             return;
         }
@@ -327,7 +342,7 @@ impl<'a> Adoption<'a> {
             task: task.id.clone(),
             source: source.clone(),
             target: target.clone(),
-            // The source's epoch is lost. It was lower than the target's.
+            // The source's epoch is lost. It was lower than the target's, so use the one before.
             epoch: Epoch(task.epoch.0.saturating_sub(1)),
             params: assigned.params,
             phase,

@@ -1,8 +1,14 @@
 //! Decides which copy of each volume is current.
 //!
-//! A task's assignment names its volumes. For a volume that no task uses, only the nodes' disks are
-//! evidence. If that is ambiguous, the volume is marked missing, so that no task starts with stale
-//! or empty data.
+//! This is part of the merge of the nodes' reports into a state that has lost log entries: `old` is
+//! the state that the log gives, and `new` is the result. A task's assignment names its volumes.
+//! For a volume that no task uses, only the nodes' disks are evidence. If that is ambiguous, the
+//! volume is marked missing, so that no task starts with stale or empty data.
+//!
+//! - A node is *ahead* if it has acted on log entries that are lost.
+//! - A *claim* is such a node's evidence that it had the right to run a task.
+//! - A *candidate* is a directory on a node's disk that may be a volume's current copy.
+//! - A *found volume* is a copy that no record lists. It is kept, and an admin can attach it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,6 +51,7 @@ impl<'a> Adoption<'a> {
         for claim in claims.values() {
             self.adopt_volumes_of(*claim);
         }
+        // If no node is ahead, the log knows as much as the nodes about the other volumes.
         if !self.ahead.is_empty() {
             self.locate_unclaimed(claims);
         }
@@ -80,6 +87,7 @@ impl<'a> Adoption<'a> {
             .and_then(|workload| workload.labels.get(PROJECT_LABEL));
 
         for assigned in &task.volumes {
+            // Reports are untrusted, so skip a volume whose name is invalid.
             let Ok(id) = format!("{}/{}", task.task, assigned.name).parse::<VolumeId>() else {
                 continue;
             };
@@ -90,7 +98,8 @@ impl<'a> Adoption<'a> {
             );
             volume.used |= assigned.used;
             volume.project = project.cloned();
-            // If the template has the volume, apply the size and the reservation that it requests.
+            // An assignment also lists the slot's volumes that the template doesn't mount. Those
+            // that it does mount get the size and the reservation that the mount requests.
             let mount = task.template.volumes().find(|mount| mount.name == assigned.name);
             if let Some(mount) = mount {
                 volume = expanded(volume, mount);
@@ -125,9 +134,12 @@ impl<'a> Adoption<'a> {
     /// replicas, garbage and incomplete migrations.
     fn candidates(&self) -> BTreeMap<&'a VolumeDir, Candidate<'a>> {
         let mut candidates = BTreeMap::new();
+        // The nodes' reports are collected in the cluster's hold.
         let Some(hold) = self.old.identity().hold() else { return candidates };
         let logged = self.old.volumes();
 
+        // Collect the directories that the log knows to be secondary copies: replicas, and bases
+        // (partial or outdated copies that are kept to shorten a later transfer).
         let mut logged_secondaries: BTreeSet<&VolumeDir> = BTreeSet::new();
         for volume in logged.records().values() {
             logged_secondaries.extend(volume.replicas().map(|replica| &replica.dir));
@@ -154,7 +166,9 @@ impl<'a> Adoption<'a> {
         candidates
     }
 
-    /// Returns every volume, known or not, with those of its candidates that no record lists.
+    /// Groups the candidates that no record lists by the volume of which they are a copy. Every
+    /// recorded volume has an entry, even without such candidates, and so has each volume that is
+    /// known only from a candidate.
     fn unlisted_by_volume(
         &self,
         candidates: &BTreeMap<&'a VolumeDir, Candidate<'a>>,
@@ -204,7 +218,8 @@ impl<'a> Adoption<'a> {
             candidates.contains_key(&known.dir) || !self.reports.contains_key(&known.node)
         });
 
-        // The task of a node that isn't ahead still uses the copy that the log lists.
+        // A task that the merge has kept from the log has no claim, but may be running. If its node
+        // reports that it uses the copy that the log lists, that copy is current.
         if let Some(known) = &known
             && self.new.tasks.contains_key(&id.task)
             && self.reports.get(&known.node).is_some_and(|report| is_mounted(report, &known.dir))
@@ -239,13 +254,18 @@ impl<'a> Adoption<'a> {
         all_reported: bool,
     ) {
         let id = &known.id;
+        // The log has the volume's task on a node that is ahead, but no node claims the task. So
+        // the lost entries have stopped the task or moved it to another node.
         let has_task_left = !id.is_detached()
             && self.old.task(&id.task).is_some_and(|task| self.is_on_ahead_node(task));
 
         if !known.used && !listed_copy_may_exist && self.ahead_nodes.contains(&known.node) {
-            // It never had data.
+            // The volume never had data, and its node, which knows more than the log, has no copy
+            // of it. Nothing is lost by forgetting the volume.
             self.new.volumes.records.remove(id);
         } else if has_task_left && !all_reported {
+            // The task may have taken the volume to a node that hasn't reported, and the listed
+            // copy would then be stale.
             let change =
                 "its task may have moved to a missing node; attach a found volume, or delete it";
             self.put_and_note(marked_missing(known), change);
@@ -322,9 +342,10 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// Returns the replica that the volume's node sends to, or else the one in the log, if its node
-    /// still treats it as a replica. Any other copy may have become a primary, and becomes a found
-    /// volume.
+    /// Returns the replica to record for a volume: the copy to which the volume's node reports
+    /// sending, or else the replica in the log. Either counts only if its own node reports keeping
+    /// it as a replica of the volume's node. Otherwise the copy may have become a primary, so it is
+    /// left unlisted and becomes a found volume.
     fn replica_of(&self, volume: &Volume) -> Option<VolumeReplica> {
         let is_marked_missing = volume.dir == volume.dir.for_missing();
         if volume.id.is_detached() || is_marked_missing {

@@ -1,4 +1,10 @@
 //! Rebuilds workloads from the settings and the templates in the nodes' assignments.
+//!
+//! This *adoption* happens when a cluster resumes after its log has lost entries. `self.old` is the
+//! state according to the log, `self.new` is the merged state, and `self.ahead` has the assignments
+//! that are newer than the log. A *claim* is a node's evidence that it had the right to run a task.
+//! A *pinned* template names exact image digests and secret values. A *note* is a difference that
+//! is shown to the admin, who confirms the merge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,6 +70,8 @@ impl<'a> Adoption<'a> {
 
         let mut templates = self.new.templates.get(name).cloned().unwrap_or_default();
         templates.extend(running.clone());
+        // `choose_revision` picks only a revision that runs or whose template is stored, so this
+        // lookup succeeds.
         let Some(pinned) = templates.get(&revision) else { return };
 
         // If the log has this very revision, keep its template as the user wrote it. Otherwise
@@ -87,6 +95,7 @@ impl<'a> Adoption<'a> {
             labels: settings.labels.clone(),
             spec: settings.spec.with_template(template),
             revision,
+            // The old etag lets the comparison below detect an unchanged workload.
             etag: old.map(|old| old.etag.clone()).unwrap_or_default(),
             created_ms: settings.created_ms,
             deleting: settings.deleting,
@@ -98,6 +107,7 @@ impl<'a> Adoption<'a> {
             scheduled_ms: same_workload.map_or(0, |old| old.scheduled_ms),
             service_ip: self.service_ip(name, settings),
         };
+        // Drop the log's history beyond the adopted revision.
         workload.revisions.retain(|other, _| *other <= revision);
         self.adopt_latest_run(&mut workload, settings);
         if old != Some(&workload) {
@@ -264,6 +274,7 @@ impl<'a> Adoption<'a> {
     /// Brings the workloads in line with the adopted tasks, and keeps them from repeating what the
     /// lost entries may have done or undone.
     pub(super) fn settle_workloads(&mut self, claims: &Claims<'a>) {
+        // If no node has an assignment that is newer than the log, nothing is known to be lost.
         if self.ahead.is_empty() {
             return;
         }
@@ -280,6 +291,8 @@ impl<'a> Adoption<'a> {
             let mut workload = Workload::clone(workload);
             let name = workload.name.clone();
 
+            // The log has tasks of this workload on nodes, but the nodes report none. A lost entry
+            // has probably deleted the workload.
             let is_gone = placed_before.contains(&name) && !placed_now.contains(&name);
             if is_gone && !workload.deleting {
                 let change = keep_from_starting(&mut workload, &ports_in_use);
@@ -290,14 +303,14 @@ impl<'a> Adoption<'a> {
                 );
             }
 
-            // Skip the runs that were due since the log's last entry, because they may have
-            // happened.
+            // Make a cron job skip the runs that were due since the log's last entry, because they
+            // may have happened already.
             if workload.spec.cron.is_some() {
                 workload.scheduled_ms = self.new.clock_ms;
             }
 
-            // An old deletion must not delete volumes: a new workload may have reused the name
-            // since.
+            // If the log has a deletion of this workload in progress, that must not delete the
+            // volumes: in the lost entries, a new workload may have reused the name.
             workload.discards_volumes = false;
 
             self.drop_later_templates(&workload);
@@ -377,20 +390,23 @@ fn adopted_rollout(settings: &WorkloadSettings, is_updating: bool, now_ms: u64) 
 }
 
 /// Keeps a workload from starting again, because it was probably deleted. Returns what was done, in
-/// words. A service or a cron job is only stopped, unless one of its published ports is in
-/// `ports_in_use` by another workload.
+/// words.
+///
+/// A service is scaled to 0 and a cron job is suspended, which the admin can undo. Other kinds are
+/// deleted. So is a workload that publishes one of the `ports_in_use` by running workloads, because
+/// two workloads can't publish the same port.
 fn keep_from_starting(
     workload: &mut Workload,
     ports_in_use: &BTreeSet<(Protocol, u16)>,
 ) -> &'static str {
-    let has_lost_port = published_ports(workload).any(|port| ports_in_use.contains(&port));
+    let has_port_conflict = published_ports(workload).any(|port| ports_in_use.contains(&port));
     match (workload.spec.kind, &mut workload.spec.cron) {
-        (WorkloadKind::Service, _) if !has_lost_port => {
+        (WorkloadKind::Service, _) if !has_port_conflict => {
             workload.spec.replicas = 0;
             workload.rollout = None;
             "scaled to 0"
         }
-        (WorkloadKind::Cron, Some(cron)) if !has_lost_port => {
+        (WorkloadKind::Cron, Some(cron)) if !has_port_conflict => {
             cron.suspended = true;
             workload.runs.retain(|_, run| run.ended_ms.is_some());
             "suspended"

@@ -142,6 +142,8 @@ impl From<&InetResponse> for InetSocket {
             }
         }
 
+        // Count how often the peer has failed to answer. The pending timer says what the socket is
+        // waiting for: the acknowledgment of data, or of a zero-window or keepalive probe.
         let retransmissions = match header.timer {
             Some(Timer::Retransmit(_, count)) => count,
             Some(Timer::Probe(_) | Timer::KeepAlive(_)) => info.map_or(0, |info| info.probes),

@@ -145,8 +145,10 @@ struct InspectedSocket {
 }
 
 impl OpenFile {
-    /// Identifies a socket by its protocol's name where that suffices. Reading its options takes a
-    /// duplicate, which is unsafe for a connection (see [`SocketAccess`]).
+    /// Collects the facts about this file if it is a socket. The protocol's name usually suffices.
+    /// For an uncommon protocol, or an inode that `access` lists, this duplicates the descriptor
+    /// and reads the socket's options. That isn't done for every socket, because duplicating a
+    /// connection is unsafe (see [`SocketAccess`]).
     fn inspect_socket(
         &self,
         owner: &sockets::FdOwner,
@@ -172,6 +174,8 @@ impl OpenFile {
         Ok(InspectedSocket { facts: facts_by_options.or(facts_by_name), duplicate })
     }
 
+    /// Derives the preflight facts about this descriptor from its metadata, its fdinfo and the
+    /// result of [`Self::inspect_socket`].
     fn describe(&self, pid: i32, socket: &InspectedSocket) -> Descriptor {
         let Self { fd, path, link, meta, fdinfo } = self;
         let duplicate = socket.duplicate.as_ref();
@@ -185,6 +189,8 @@ impl OpenFile {
             file: (meta.dev(), meta.ino()),
             deleted_bytes: deleted_bytes(meta),
             storage: Storage::of(path, meta),
+            // A deleted file on a read-only mount was deleted or replaced through another mount.
+            // CRIU can't create the file again there.
             is_replaced: meta.nlink() == 0 && is_on_read_only_mount(path),
             device: device(meta),
             is_semaphore: number(fdinfo, SEMAPHORE) == Some(1),

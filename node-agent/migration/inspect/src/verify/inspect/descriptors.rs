@@ -51,6 +51,8 @@ pub(super) fn record(
         let subject = holder.subject();
         record_object(subject, dir, &link, into);
 
+        // For a deleted file, also record whether it can still be linked, as an `O_TMPFILE` file
+        // can.
         if link == ProcDir::DELETED {
             tmpfiles::record(process, fd, into)?;
         }

@@ -48,8 +48,9 @@ pub(super) fn record(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let dir = ProcDir::of(process.pid)?;
-    // `vmas::list` is the fast way, and identifies a file alike in all processes. `smaps`
-    // identifies it by the mapping's address, so those names can't go into the shared cache.
+    // `vmas::list` is faster than `smaps`, and gives a file the same key in all processes, so they
+    // can share one cache of file names. The fallback, `smaps`, keys a file by the mapping's
+    // address, which is valid only in this process and so needs a private cache.
     let private_cache = FileNameCache::default();
     let (listed, cache) = match vmas::list(process.pid) {
         Ok(listed) => (listed, shared_cache),
@@ -66,6 +67,7 @@ pub(super) fn record(
         );
     }
 
+    // A mapping is identified by its end address, because a stack's start moves as it grows.
     for mapping in normalize(container.side, named_mappings) {
         into.record(
             Row::Mappings,

@@ -158,6 +158,8 @@ pub(super) fn record(
             into.record(Row::Descriptors, subject, Property::Seals, seals);
         }
         ObjectKind::Inotify => {
+            // Record only that events are unread. The target replaces them with one
+            // `IN_Q_OVERFLOW`, which tells the application to rescan.
             if ioctl_fionread(&fd)? > 0 {
                 into.record(Row::UnreadEvents, subject, Property::UnreadEvent, "unread");
             }

@@ -197,6 +197,7 @@ fn record_scheduling(
         rustix::process::getpriority_process(Pid::from_raw(tid))?,
     );
 
+    // An I/O priority in a class that takes privileges to set is `None`, and isn't recorded.
     if let Some(priority) = sched::io_priority(tid)? {
         into.record(Row::Tuning, subject, Property::IoPriority, priority);
     }

@@ -47,7 +47,8 @@ impl FaultServer<'_> {
     }
 
     /// Copies a range of pages from the page store into the address space `self.clients[at]`,
-    /// stopping at the first page that the kernel rejects.
+    /// stopping at the first page that the kernel rejects. Copies at most as much as `self.buffer`
+    /// holds, and leaves the rest of the range missing.
     pub(super) fn copy(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
         let client = &mut self.clients[at];
         let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default().min(self.buffer.len());
@@ -82,6 +83,7 @@ impl FaultServer<'_> {
             self.store.discard(extent.offset, bytes).map_err(ServeError::Store)?;
         }
 
+        // A container that is out of memory is retried, but only until `OUT_OF_MEMORY_TIMEOUT`.
         self.fail_if_long_out_of_memory(outcome)?;
         Ok(outcome)
     }

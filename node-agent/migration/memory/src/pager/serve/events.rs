@@ -1,4 +1,8 @@
 //! Reads userfaultfd events: page faults, forks and changes to mappings.
+//!
+//! A *client* is the address space of a restored process that still lacks pages. Besides serving
+//! faults, the pager fills each client in the background, in address order, and has reached its
+//! `cursor`. The cursor is *stale* if pages below it may have become fillable since it passed them.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -37,8 +41,9 @@ impl FaultServer<'_> {
     /// Polls for and processes userfaultfd events and messages from the container's shim and the
     /// node agent, waiting up to `pause`.
     pub(super) fn poll_events(&mut self, pause: PollTimeout) -> Result<(), ServeError> {
-        // The fork event of a client that is blocked in `fork` stays unread, so polling for it
-        // would never wait. Such a client is read in every pass instead.
+        // A client is blocked in `fork` while we have no free descriptor for the child's
+        // userfaultfd. Its fork event stays unread until then, so polling for the event would
+        // return at once and spin. Such a client is read in every pass instead.
         let interest = |client: &Client| {
             if client.is_blocked_in_fork { PollFlags::empty() } else { PollFlags::IN }
         };
@@ -61,14 +66,15 @@ impl FaultServer<'_> {
         drop(fds);
 
         if ready_count == 0 && pause == PollTimeout::Long {
-            // The pager is idle, so restart the background fill wherever pages behind it may have
-            // become fillable.
+            // The pager is idle, so restart the background fill of the clients whose cursor is
+            // stale.
             for client in self.clients.iter_mut().filter(|client| client.is_cursor_stale) {
                 client.cursor = 0;
                 client.is_cursor_stale = false;
             }
         }
 
+        // Pages that have just arrived from the source node may lie below any client's cursor.
         self.fetched = self.fetcher.receive(&self.store)?;
         for client in self.clients.iter_mut() {
             client.is_cursor_stale |= !self.fetched.is_empty();
@@ -104,8 +110,8 @@ impl FaultServer<'_> {
     /// Applies one userfaultfd event to the address space `self.clients[at]`.
     fn handle_event(&mut self, at: usize, message: UffdEvent) {
         let client = &mut self.clients[at];
-        // A remap may move missing pages behind the background fill, and an unmap may complete a
-        // deferred remap.
+        // A remap may move missing pages below the cursor. So may an unmap, because a remap to an
+        // occupied range is applied only once that range has been unmapped.
         client.is_cursor_stale |=
             matches!(message, UffdEvent::Remapped { .. } | UffdEvent::Unmapped(_));
 
@@ -123,8 +129,9 @@ impl FaultServer<'_> {
             }
             UffdEvent::Forked(uffd) => {
                 client.shares_store = true;
-                // The child lacks the same pages as its parent. It is filled last, because most
-                // children call `exec` before their turn.
+                // The child lacks the same pages as its parent, so it starts with the parent's
+                // state. It goes to the end of the list and is filled last, because most children
+                // call `exec` before their turn.
                 let space = client.space.clone();
                 let cursor = client.cursor;
                 let is_cursor_stale = client.is_cursor_stale;
@@ -135,6 +142,8 @@ impl FaultServer<'_> {
                     shares_store: true,
                     ..Client::new(uffd, space)
                 });
+                // The kernel sends no event when a process exits, so look for exited ones whenever
+                // the list has grown enough.
                 if self.clients.len() >= self.prune_threshold {
                     self.mark_exited_clients();
                 }

@@ -1,4 +1,8 @@
 //! Records the type, peer and queued data of a socket.
+//!
+//! Each recorded value is a *fact*. The source records facts before the dump, and the target
+//! records them again after the restore. The restore fails if the target doesn't match a fact of
+//! the source.
 
 use std::io;
 use std::net::SocketAddr;
@@ -101,8 +105,9 @@ fn record_unix(
 
     if socket.listens {
         into.record(Row::Sockets, subject, Property::Backlog, diag_info.backlog);
-        // The agent freezes when no client is waiting to be accepted. If one slipped in, the server
-        // would see it as root, so record a fact that the target can't match.
+        // The agent waits to freeze the task until no client is waiting to be accepted, because
+        // CRIU would reconnect such a client as root. If a client has slipped in anyway, the source
+        // records a fact that the target never records, which fails the verification.
         if !diag_info.waiting.is_empty() && context.container.side == Side::Source {
             into.record(Row::Peers, subject, Property::WaitingClient, "known");
         }
@@ -110,7 +115,8 @@ fn record_unix(
         return Ok(());
     }
 
-    // Poll as well, because an empty datagram has no bytes to count.
+    // The count of unread bytes misses empty datagrams. So also poll for input, and if there is
+    // any, read the number of queued datagrams from the kernel's socket.
     record_events(socket, &[INPUT], subject, into)?;
     let has_input = into.value(Row::Queues, subject, Property::PendingInput).is_some();
     if has_input && socket.kind != libc::SOCK_STREAM {
@@ -145,11 +151,13 @@ fn record_tcp(
 
     let [tcp_state, ..] = info;
     match tcp_state {
-        // On a connection within the task, data may keep flowing while the processes are frozen.
+        // On a connection within the task, data may keep flowing while the processes are frozen, so
+        // the sizes of its queues aren't recorded.
         ESTABLISHED if is_within_same_task => {
             record_addresses((local, peer), subject, into);
             record_events(socket, &[URGENT], subject, into)?;
         }
+        // Of a closed socket with nothing left to read, record only whether an error is pending.
         CLOSED if ioctl_fionread(socket.fd)? == 0 => {
             record_events(socket, &[ERROR], subject, into)?
         }
@@ -164,7 +172,8 @@ fn record_tcp(
             record_unread(socket, subject, into)?;
         }
         // The kernel keeps advancing a connection that is opening or closing, so the source records
-        // nothing about it. The target may, because the comparison ignores extra facts.
+        // nothing about it. The target still records the addresses, in case the source saw the
+        // connection established. Facts that only the target has are ignored.
         _ if side == Side::Target => record_addresses((local, peer), subject, into),
         _ => {}
     }
