@@ -354,6 +354,8 @@ impl Builder {
                 check_grown_memory(&self.machine, MEMORY_CHECK_BYTES)?;
                 *allowance_bytes = MEMORY_CHECK_BYTES;
             }
+            // This can't underflow: the stream refuses pages that cover more than `CHUNK_BYTES`,
+            // which is less than a full allowance.
             *allowance_bytes -= ranges.bytes();
             copy.write(process, &ranges, &data)?;
         }
