@@ -30,6 +30,7 @@ use futures::future::join_all;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -226,7 +227,9 @@ async fn serve_pager(
     let pager = register_async(pager)?;
 
     loop {
-        let awaits_response = !urgent.pending.is_empty() || !background.pending.is_empty();
+        // Each stream has its own deadline, so that traffic on one can't hide a stall of the other.
+        let deadline =
+            [urgent.pending.deadline, background.pending.deadline].into_iter().flatten().min();
         // The next request could be for either stream, so it is read only if both have room.
         let has_room = urgent.has_capacity() && background.has_capacity();
         tokio::select! {
@@ -242,7 +245,7 @@ async fn serve_pager(
             }
             answer = background.responses.message() =>
                 background.handle_response(&pager, answer).await?,
-            () = tokio::time::sleep(SOURCE_RESPONSE_TIMEOUT), if awaits_response => {
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                 return Err(PostcopyError::Transient(anyhow!(
                     "timed out waiting for pages from {}",
                     migration.peer
@@ -259,7 +262,16 @@ struct PageStream {
     container: u32,
     requests: mpsc::Sender<PagesRequest>,
     responses: Streaming<PagesResponse>,
-    pending: VecDeque<PageRequest>,
+    pending: PendingRequests,
+}
+
+/// The requests on one stream that the source has yet to answer, oldest first.
+#[derive(Default)]
+struct PendingRequests {
+    requests: VecDeque<PageRequest>,
+    /// When the next response is overdue, or `None` if none is expected. The timeout restarts at
+    /// each response, because a request waits for those before it.
+    deadline: Option<Instant>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -287,11 +299,11 @@ impl PageStream {
             .await
             .context("timed out opening a memory page stream to the migration source")?;
         let responses = opened.map_err(PostcopyError::from_status)?.into_inner();
-        Ok(PageStream { container, requests, responses, pending: VecDeque::new() })
+        Ok(PageStream { container, requests, responses, pending: PendingRequests::default() })
     }
 
     fn has_capacity(&self) -> bool {
-        self.pending.len() < MAX_PENDING_REQUESTS
+        self.pending.requests.len() < MAX_PENDING_REQUESTS
     }
 
     fn request(&mut self, want: PageRequest) -> Result<()> {
@@ -300,7 +312,7 @@ impl PageStream {
             runs: runs(&Ranges::from_iter([want.pages])),
         };
         self.requests.try_send(PagesRequest { message: Some(Message::Wanted(wanted)) })?;
-        self.pending.push_back(want);
+        self.pending.push(want, Instant::now());
         Ok(())
     }
 
@@ -316,9 +328,23 @@ impl PageStream {
             .context("the migration source closed the memory page stream")?;
         let want = self
             .pending
-            .pop_front()
+            .pop(Instant::now())
             .context("the migration source sent an unsolicited page response")?;
         Ok(deliver(pager, self.container, &want, answer).await?)
+    }
+}
+
+impl PendingRequests {
+    fn push(&mut self, request: PageRequest, now: Instant) {
+        self.requests.push_back(request);
+        self.deadline.get_or_insert(now + SOURCE_RESPONSE_TIMEOUT);
+    }
+
+    /// Removes the request that a response has just answered.
+    fn pop(&mut self, now: Instant) -> Option<PageRequest> {
+        let answered = self.requests.pop_front();
+        self.deadline = (!self.requests.is_empty()).then_some(now + SOURCE_RESPONSE_TIMEOUT);
+        answered
     }
 }
 
@@ -365,4 +391,27 @@ async fn deliver_data(pager: &AsyncFd<PagerConnection>, process: u32, pages: Pag
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_response_postpones_a_streams_deadline() {
+        let request = PageRequest { process: 1, pages: Span::page(0), urgent: true, left_bytes: 0 };
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut pending = PendingRequests::default();
+
+        pending.push(request, at(0));
+        pending.push(request, at(1));
+        assert_eq!(pending.deadline, Some(at(0) + SOURCE_RESPONSE_TIMEOUT));
+
+        assert_eq!(pending.pop(at(2)), Some(request));
+        assert_eq!(pending.deadline, Some(at(2) + SOURCE_RESPONSE_TIMEOUT));
+
+        assert_eq!(pending.pop(at(3)), Some(request));
+        assert_eq!(pending.deadline, None);
+    }
 }
