@@ -260,7 +260,7 @@ impl PolicyEnforcer {
 }
 
 /// Updates the WireGuard peers and the containers' MTU, which depend only on the cluster's nodes,
-/// if those have changed.
+/// if those have changed. After a failure of either update, the next call repeats both.
 async fn apply_node_changes(
     machine: &Machine,
     assigned: Arc<Assignment>,
@@ -271,15 +271,18 @@ async fn apply_node_changes(
         return;
     }
 
-    match sync_encryption(machine, catalog).await {
-        Ok(()) => applied.nodes = Some(catalog.nodes.clone()),
-        Err(error) => tracing::error!("failed to configure WireGuard peers: {error:#}"),
+    applied.nodes = Some(catalog.nodes.clone());
+
+    if let Err(error) = sync_encryption(machine, catalog).await {
+        tracing::error!("failed to configure WireGuard peers: {error:#}");
+        applied.nodes = None;
     }
 
     if let Some(mtu) = rules::mtu(catalog)
         && let Err(error) = connections::set_mtu(machine, assigned, mtu).await
     {
         tracing::error!("failed to set the containers' MTU to {mtu}: {error:#}");
+        applied.nodes = None;
     }
 }
 
