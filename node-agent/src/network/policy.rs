@@ -159,7 +159,6 @@ impl PolicyEnforcer {
         // Wait until the node's network exists. It is set up before the first assignment arrives,
         // so checking at each new assignment is enough.
         assignment.wait_for(|_| machine.network().is_ok()).await?;
-        assignment.mark_changed();
         // Close the connections to tasks that are gone, which would otherwise hang. That runs
         // separately, because starting containers wait for the loop below.
         tokio::spawn(connections::close_departed(
