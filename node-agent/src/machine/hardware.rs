@@ -14,14 +14,15 @@ use crate::files::{read_json, write_json_durably};
 /// `NET_ADDR_PERM` (Linux: Documentation/ABI/testing/sysfs-class-net).
 const PERMANENT_ADDRESS: &str = "0";
 
-/// Refuses a data directory that another machine has used. The first call records the machine's
+/// Refuses a data directory that another machine has used. Otherwise records the machine's current
 /// hardware IDs.
 pub(super) fn ensure_same_machine(data_dir: &Path, sysfs: &Path) -> Result<()> {
     let ids = hardware_ids(sysfs).path_context("identify the hardware in", sysfs)?;
     let file = data_dir.join("hardware-ids");
     let recorded: BTreeSet<String> = read_json(&file)?.unwrap_or_default();
 
-    // One ID in common is enough, so that a network card can be added or replaced.
+    // One ID in common with the last start is enough, so that network cards can be added, and
+    // replaced one at a time.
     ensure!(
         recorded.is_empty() || !recorded.is_disjoint(&ids),
         "this disk comes from another machine, with the hardware IDs {recorded:?}. If that one is \
@@ -34,7 +35,7 @@ pub(super) fn ensure_same_machine(data_dir: &Path, sysfs: &Path) -> Result<()> {
             "clones of this machine can't be detected: it has no system UUID and no permanent MAC \
              address"
         );
-    } else if recorded.is_empty() {
+    } else if ids != recorded {
         write_json_durably(&file, &ids)?;
     }
     Ok(())
@@ -79,13 +80,15 @@ fn read_trimmed(path: &Path) -> io::Result<String> {
 mod tests {
     use super::*;
 
-    /// Starts an agent on a machine with one network card.
-    fn is_accepted(disk: &Path, uuid: Option<&str>, address: &str) -> bool {
+    /// Starts an agent on a machine with a network card for each of the `addresses`.
+    fn is_accepted(disk: &Path, uuid: Option<&str>, addresses: &[&str]) -> bool {
         let sysfs = tempfile::tempdir().unwrap();
-        let link = sysfs.path().join("class/net/eth0");
-        fs::create_dir_all(link.join("device")).unwrap();
-        fs::write(link.join("addr_assign_type"), PERMANENT_ADDRESS).unwrap();
-        fs::write(link.join("address"), address).unwrap();
+        for (index, address) in addresses.iter().enumerate() {
+            let link = sysfs.path().join(format!("class/net/eth{index}"));
+            fs::create_dir_all(link.join("device")).unwrap();
+            fs::write(link.join("addr_assign_type"), PERMANENT_ADDRESS).unwrap();
+            fs::write(link.join("address"), address).unwrap();
+        }
         if let Some(uuid) = uuid {
             let dmi = sysfs.path().join("class/dmi/id");
             fs::create_dir_all(&dmi).unwrap();
@@ -98,16 +101,25 @@ mod tests {
     #[test]
     fn system_uuid_identifies_a_machine() {
         let disk = tempfile::tempdir().unwrap();
-        assert!(is_accepted(disk.path(), Some("original"), "a"));
-        assert!(!is_accepted(disk.path(), Some("clone"), "a"));
-        assert!(is_accepted(disk.path(), Some("original"), "b"));
+        assert!(is_accepted(disk.path(), Some("original"), &["a"]));
+        assert!(!is_accepted(disk.path(), Some("clone"), &["a"]));
+        assert!(is_accepted(disk.path(), Some("original"), &["b"]));
     }
 
     #[test]
     fn mac_address_identifies_a_machine_without_one() {
         let disk = tempfile::tempdir().unwrap();
-        assert!(is_accepted(disk.path(), None, "a"));
-        assert!(!is_accepted(disk.path(), None, "b"));
-        assert!(is_accepted(disk.path(), None, "a"));
+        assert!(is_accepted(disk.path(), None, &["a"]));
+        assert!(!is_accepted(disk.path(), None, &["b"]));
+        assert!(is_accepted(disk.path(), None, &["a"]));
+    }
+
+    #[test]
+    fn network_cards_can_be_replaced_one_at_a_time() {
+        let disk = tempfile::tempdir().unwrap();
+        assert!(is_accepted(disk.path(), None, &["a"]));
+        assert!(is_accepted(disk.path(), None, &["a", "b"]));
+        assert!(is_accepted(disk.path(), None, &["b"]));
+        assert!(!is_accepted(disk.path(), None, &["a"]), "the old card is in another machine");
     }
 }
