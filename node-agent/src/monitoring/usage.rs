@@ -231,20 +231,24 @@ fn record_usage(
     }
 
     // Keep the last value of non-task usage during a migration, whose overhead is brief and whose
-    // memory already counts for its task. Also keep it while a task has no rates yet, or that task
-    // would count as non-task usage.
-    let has_all_rates = now
-        .tasks
-        .iter()
-        .all(|(id, containers)| containers.is_empty() || usage.tasks.contains_key(&id.task));
+    // memory already counts for its task. Also keep it while a container has no rates yet, or
+    // that container would count as non-task usage.
     usage.other = match &histories.other {
-        Some(other) if is_migrating || !has_all_rates => other.last,
+        Some(other) if is_migrating || !has_all_rates(before, now) => other.last,
         _ => non_task_usage(machine, usage.total(), before, now),
     };
 
     histories.tasks.retain(|task, _| usage.tasks.contains_key(task));
 
     histories.record(&usage, machine.about.capacity, unix_ms());
+}
+
+/// Whether every container that is running `now` is also in the sample `before`.
+fn has_all_rates(before: &Counters, now: &Counters) -> bool {
+    now.tasks.iter().all(|(id, running)| {
+        let earlier = before.tasks.get(id);
+        running.keys().all(|number| earlier.is_some_and(|earlier| earlier.contains_key(number)))
+    })
 }
 
 /// Computes a task's usage from those of its containers that are in both samples. Returns `None` if
@@ -354,6 +358,29 @@ fn unavailable_millis(unused_millis: u64, cpus: u32, before: CpuTicks, now: CpuT
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns a sample of one task, in which the containers with these numbers are running.
+    fn sample(running: &[u32]) -> Counters {
+        let counters =
+            || ContainerCounters { usage: CgroupUsage::default(), cpu_limit_millis: None };
+        let containers = running.iter().map(|number| (*number, counters())).collect();
+        let id: InstanceId = "web-0@1".parse().unwrap();
+        Counters {
+            at_ms: 0,
+            tasks: BTreeMap::from([(id, containers)]),
+            ticks: CpuTicks { idle: 0, total: 0 },
+            volume_bytes: BTreeMap::new(),
+            available_bytes: 0,
+        }
+    }
+
+    #[test]
+    fn restarted_container_has_no_rates_until_its_second_sample() {
+        assert!(has_all_rates(&sample(&[0]), &sample(&[])), "an exited task uses nothing");
+        assert!(!has_all_rates(&sample(&[]), &sample(&[0])));
+        assert!(!has_all_rates(&sample(&[0]), &sample(&[0, 1])), "a sidecar has restarted");
+        assert!(has_all_rates(&sample(&[0, 1]), &sample(&[0, 1])));
+    }
 
     /// Of four CPUs, the node offers two, and its tasks use one.
     #[test]
