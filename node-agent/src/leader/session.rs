@@ -284,12 +284,8 @@ impl Session {
                 value = changed(&mut self.sources.replicated_volumes) =>
                     self.report_replicas(value?).await?,
                 value = changed(&mut self.sources.failures) => self.report_failures(value?).await?,
-                value = changed(&mut self.sources.disk_pressure) => {
-                    // Before the first measurement this report is empty. Unlike `Self::report`,
-                    // `send` doesn't skip it then.
-                    let report = Report { disk_pressure: value?, ..Report::default() };
-                    self.send(AgentMessage::Report(report)).await?;
-                }
+                value = changed(&mut self.sources.disk_pressure) =>
+                    self.report(Report { disk_pressure: value?, ..Report::default() }).await?,
                 _ = usage.changed() => self.report_usage().await?,
                 _ = applied_catalog.changed() => self.report_catalog(Confirmation::Unneeded).await?,
                 _ = confirmation_requests.changed() =>
