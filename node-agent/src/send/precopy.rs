@@ -5,8 +5,9 @@
 //! scan -> decide -> (throttle) -> send changes -> target acknowledges -> scan ...
 //! ```
 //!
-//! The loop runs on a dedicated thread and never stops the task. Whatever the outcome, the task's
-//! original CPU quota is restored.
+//! The loop runs on a dedicated thread and never stops the task. If it fails, it restores the
+//! task's original CPU quota. If it succeeds, the task stays throttled, and the freeze restores the
+//! quota.
 //!
 //! The *controller* (`converge`) makes the decisions. The *engine* copies the memory, and is either
 //! CRIU or *pre-restore*, which builds the task's processes on the target during the rounds. If

@@ -1,7 +1,7 @@
 //! Throttles the CPU of a task that dirties memory faster than it can be copied.
 //!
 //! Before the CPU quota is lowered, the original quota is saved to a file in the container's
-//! runtime directory. The quota is restored from that file at the end of pre-copy, after a failed
+//! runtime directory. The quota is restored from that file for the freeze, after a failed
 //! migration, or by a restarted agent.
 
 use std::path::{Path, PathBuf};
