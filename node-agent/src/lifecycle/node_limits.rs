@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use dray_agent_core::disk::{DiskLimits, DiskUsage};
 use dray_agent_core::multi_container::ExitCause;
-use dray_runtime::{ContainerPhase, remove_tree};
+use dray_runtime::{Adopted, Container, ContainerPhase, ShimState, remove_tree};
 use tokio::time::sleep;
 
 use super::Lifecycle;
 use super::bundle::cpu_quota;
 use super::run::KILL_TIMEOUT;
 use super::watch::lost_exit;
-use crate::instance::{InstanceContainer, live, record_exit_cause, writable_layer};
+use crate::instance::{InstanceContainer, record_exit_cause, writable_layer};
 use crate::machine::Machine;
 
 /// Interval between checks of the disk's free space.
@@ -195,7 +195,32 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
         return Ok(());
     }
 
-    let (container, state) = live(machine, member)?;
+    match machine.adopt(member)? {
+        Adopted::Live(container, state) => {
+            kill_with_shim(machine, member, &container, &state, &reason)?
+        }
+        // The shim has crashed, or an earlier eviction has failed after shutting it down.
+        Adopted::Dead(Some(state)) if state.created_at_ms == run.created_at_ms => {}
+        // The container has just been removed or restarted.
+        Adopted::Dead(_) => return Ok(()),
+    }
+
+    tracing::warn!(instance = %member, "removing the evicted container's files: {reason}");
+    let bundle = machine.bundle(member)?;
+    // Delete the files first, or unmounting would write those that are still in memory. The error
+    // is ignored, because a failed layer is read-only and must still be removed.
+    let _ = remove_tree(&bundle.upper_dir());
+    Ok(machine.runtime.remove_filesystems(&bundle)?)
+}
+
+/// Kills a container for `reason` unless it has exited, and shuts its shim down.
+fn kill_with_shim(
+    machine: &Machine,
+    member: &InstanceContainer,
+    container: &Container,
+    state: &ShimState,
+    reason: &str,
+) -> Result<()> {
     if state.phase != ContainerPhase::Exited {
         ensure!(
             state.phase == ContainerPhase::Running && !state.paused,
@@ -207,7 +232,7 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
         let cause = ExitCause {
             container: member.name.clone(),
             exit: lost_exit(),
-            reason: Some(reason.clone()),
+            reason: Some(reason.to_owned()),
         };
         if let Err(error) = record_exit_cause(machine, &member.instance, &cause) {
             tracing::warn!(instance = %member, "failed to record the eviction reason: {error:#}");
@@ -220,7 +245,6 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
         }
     }
 
-    tracing::warn!(instance = %member, "removing the evicted container's files: {reason}");
     // Shut the shim down, which is what `release` does. The shim of a restored container keeps the
     // root filesystem mounted, which would pin the files on disk.
     let shim = container.shim()?;
@@ -228,10 +252,5 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
     if let Some(shim) = shim {
         shim.wait(KILL_TIMEOUT)?;
     }
-
-    let bundle = machine.bundle(member)?;
-    // Delete the files first, or unmounting would write those that are still in memory. The error
-    // is ignored, because a failed layer is read-only and must still be removed.
-    let _ = remove_tree(&bundle.upper_dir());
-    Ok(machine.runtime.remove_filesystems(&bundle)?)
+    Ok(())
 }

@@ -1,12 +1,14 @@
 //! Disk limits: tasks can't exhaust a node's disk, and full or frozen volumes are handled.
 
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::cluster::disks::{FullDisk, THICK_VOLUMES};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
 use dray_e2e::manifest::shell;
-use dray_e2e::wait;
+use dray_e2e::{process, wait};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::TWO_NODES;
@@ -93,6 +95,44 @@ fn teardown_removes_frozen_volume() -> Result<()> {
             format!("fsfreeze --freeze {}/volumes/*/files", cluster.data_dir(&node)?.display());
         cluster.ctl(&["local", "exec", &node, "--", "sh", "-c", &freeze]).map(drop)
     })
+}
+
+/// An eviction that fails after it has shut the shim down leaves the same state for its retry.
+#[test]
+fn failed_layer_is_removed_without_its_shim() -> Result<()> {
+    with_cluster("no-shim", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
+        cluster.import("busybox")?;
+        let manifest = shell("once", 1, "exec sleep 9999");
+        cluster.apply(&manifest.replace("restart: {", "restart: { mode: never,"))?;
+        let node = cluster.wait_running("once-0")?.node;
+        let (image, ext4_settings) = find_writable_layer(&cluster.data_dir(&node)?)?;
+
+        let shim = cluster.shims_of(&node, "once-0")?.pop().context("the task has no shim")?;
+        process::kill_and_wait(shim)?;
+        fs::write(ext4_settings.join("trigger_fs_error"), "test")?;
+
+        wait::until("the failed layer to be removed", WAIT_TIMEOUT, || {
+            Ok((!image.exists()).then_some(()))
+        })?;
+        cluster.ctl(&["delete", "workload", "once", "--wait"]).map(drop)
+    })
+}
+
+/// Returns the disk image of a node's only writable layer, and the directory of its ext4 in sysfs.
+fn find_writable_layer(data_dir: &Path) -> Result<(PathBuf, PathBuf)> {
+    for device in fs::read_dir("/sys/block")? {
+        let device = device?;
+        let Ok(image) = fs::read_to_string(device.path().join("loop/backing_file")) else {
+            continue;
+        };
+
+        let image = PathBuf::from(image.trim_end());
+        if image.starts_with(data_dir) && image.ends_with("writable/image") {
+            ensure!(image.exists(), "{} is not visible to the test", image.display());
+            return Ok((image, Path::new("/sys/fs/ext4").join(device.file_name())));
+        }
+    }
+    bail!("no writable layer in {} is mounted", data_dir.display())
 }
 
 fn with_volume() -> String {
