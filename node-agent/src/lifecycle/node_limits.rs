@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::Lifecycle;
 use super::bundle::cpu_quota;
 use super::run::KILL_TIMEOUT;
-use super::watch::lost_exit;
+use super::watch::sigkill_exit;
 use crate::instance::{InstanceContainer, record_exit_cause, writable_layer};
 use crate::machine::Machine;
 
@@ -227,11 +227,10 @@ fn kill_with_shim(
             "container is frozen or being restored"
         );
 
-        // Record why the container is about to be killed. `lost_exit` is the status of a death by
-        // SIGKILL.
+        // Record why the container is about to be killed.
         let cause = ExitCause {
             container: member.name.clone(),
-            exit: lost_exit(),
+            exit: sigkill_exit(),
             reason: Some(reason.to_owned()),
         };
         if let Err(error) = record_exit_cause(machine, &member.instance, &cause) {

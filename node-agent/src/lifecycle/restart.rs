@@ -19,7 +19,7 @@ use super::multi_container::watch_sidecar;
 use super::plan::{ContainerPlan, plan_containers};
 use super::remove::{Retention, delete};
 use super::run::ContainerRun;
-use super::watch::lost_exit;
+use super::watch::sigkill_exit;
 use super::{Lifecycle, wait_for_lease, watch_after};
 use crate::instance::{
     InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id,
@@ -190,8 +190,11 @@ async fn record_failed_restart(
         // Kill whatever has started. This fails if the restart never created the cgroup.
         let _ = machine.cgroup(&member).kill_all();
         // There is no exit status to record, so the sidecar counts as killed by SIGKILL.
-        let cause =
-            ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
+        let cause = ExitCause {
+            container: member.name.clone(),
+            exit: sigkill_exit(),
+            reason: Some(reason),
+        };
         let exited = SidecarExit {
             cause,
             failed_probe: false,

@@ -151,7 +151,7 @@ fn handle_events_until_exit(
     }
 
     // The shim has died without reporting an exit.
-    (lost_exit(), None)
+    (sigkill_exit(), None)
 }
 
 /// The event stream from a container's shim (parent process), which reconnects automatically.
@@ -199,15 +199,15 @@ impl ShimEventStream {
     }
 }
 
-/// The exit status assumed for a container whose shim has died: killed by SIGKILL along with the
-/// shim.
-pub(crate) fn lost_exit() -> Exit {
+/// The exit status of a container that SIGKILL has just killed. It is also assumed for a container
+/// whose shim has died, because the container is killed along with its shim.
+pub(crate) fn sigkill_exit() -> Exit {
     Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() }
 }
 
-/// The exit that a container's shim has recorded, or [`lost_exit`] if it has recorded none.
+/// The exit that a container's shim has recorded, or [`sigkill_exit`] if it has recorded none.
 pub(crate) fn exit_info(exit: Option<ShimExit>) -> ExitInfo {
-    exit.map_or((lost_exit(), None), |exit| (model_exit(&exit), exit.error))
+    exit.map_or((sigkill_exit(), None), |exit| (model_exit(&exit), exit.error))
 }
 
 /// Syncs a task's writes if the exit of its main container completes it. Returns that exit, or a
@@ -221,7 +221,9 @@ fn sync_if_complete(lifecycle: &Lifecycle, id: &InstanceId, main: ExitInfo) -> E
 
     match Handle::current().block_on(sync_output(lifecycle, id, Some(&task))) {
         Ok(()) => main,
-        Err(error) => (lost_exit(), Some(format!("failed to sync the task's writes: {error:#}"))),
+        Err(error) => {
+            (sigkill_exit(), Some(format!("failed to sync the task's writes: {error:#}")))
+        }
     }
 }
 
