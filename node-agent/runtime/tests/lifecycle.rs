@@ -83,7 +83,7 @@ fn new_agent_adopts_container() {
     eventually("the counter advances", || node.log(&bundle).len() > before);
     container.kill_all().expect("kill");
     assert_eq!(wait_exit(&container).signal, Some(9));
-    container.release().expect("release");
+    container.shut_down_shim().expect("shut down the shim");
     eventually("the shim exits", || {
         matches!(container.status(), Err(RequestError::Connect { .. }))
     });

@@ -244,10 +244,10 @@ fn kill_with_shim(
         }
     }
 
-    // Shut the shim down, which is what `release` does. The shim of a restored container keeps the
-    // root filesystem mounted, which would pin the files on disk.
+    // The shim of a restored container keeps the root filesystem mounted, which would pin the files
+    // on disk.
     let shim = container.shim()?;
-    container.release()?;
+    container.shut_down_shim()?;
     if let Some(shim) = shim {
         shim.wait(KILL_TIMEOUT)?;
     }

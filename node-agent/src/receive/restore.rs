@@ -352,7 +352,7 @@ impl PreparedRestore {
                 // Nothing is restored, so shut down the shim and its waiting CRIU. An init
                 // container has neither on the target.
                 if let Ok((container, _)) = live(machine, &member) {
-                    let _ = container.release();
+                    let _ = container.shut_down_shim();
                 }
                 continue;
             }

@@ -228,7 +228,7 @@ impl Container {
     ///
     /// # Errors
     /// The shim rejects the request while the container has a process.
-    pub fn release(&self) -> Result<ShimState, RequestError> {
+    pub fn shut_down_shim(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Shutdown)
     }
 
