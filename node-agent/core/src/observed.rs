@@ -508,14 +508,14 @@ pub type ContainerRun = (InstanceId, u32);
 /// is being filled in, while it is paused, and while one of its sidecars restarts.
 pub fn probe_targets(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<ContainerRun> {
     let is_owned = |id| assignment.task(id).is_some_and(|task| task.desired == DesiredState::Run);
-    let runs = |have: &Instance| {
-        have.stage == InstanceStage::Running
-            && !have.filling
-            && have.pause == PauseState::Off
-            && !have.sidecar_busy
+    let runs = |instance: &Instance| {
+        instance.stage == InstanceStage::Running
+            && !instance.filling
+            && instance.pause == PauseState::Off
+            && !instance.sidecar_busy
     };
-    let running = observed.instances.iter().filter(|(id, have)| runs(have) && is_owned(id));
-    running.map(|(id, have)| (id.clone(), have.restarts)).collect()
+    let running = observed.instances.iter().filter(|(id, instance)| runs(instance) && is_owned(id));
+    running.map(|(id, instance)| (id.clone(), instance.restarts)).collect()
 }
 
 fn mark_failed(instance: &mut Instance, message: String, now_ms: u64) {

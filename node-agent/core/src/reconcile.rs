@@ -1,9 +1,9 @@
 //! Compares the node's assignment (desired state) with the observed state and decides the next
 //! action for each task instance. Has no side effects, so it is safe to call at any time.
 //!
-//! An *instance* is a task at one epoch on this node, and `have` is always its observed state. A
-//! *worker* is the background job that carries out an action. `Next::Settled` means that there is
-//! nothing to do until the assignment or the observed state changes.
+//! An *instance* is a task at one epoch on this node. A *worker* is the background job that carries
+//! out an action. `Next::Settled` means that there is nothing to do until the assignment or the
+//! observed state changes.
 
 mod started;
 
@@ -87,11 +87,11 @@ enum DumpRequest<'a> {
 }
 
 impl DumpRequest<'_> {
-    /// Whether this migration or checkpoint has already been started for the task instance `have`.
-    fn is_started_on(self, have: &Instance) -> bool {
+    /// Whether this migration or checkpoint has already been started for `instance`.
+    fn is_started_on(self, instance: &Instance) -> bool {
         match self {
-            DumpRequest::Migrate(migration) => is_part_of(have, migration),
-            DumpRequest::Checkpoint(assigned) => have
+            DumpRequest::Migrate(migration) => is_part_of(instance, migration),
+            DumpRequest::Checkpoint(assigned) => instance
                 .capture
                 .as_ref()
                 .is_some_and(|capture| capture.checkpoint == assigned.checkpoint),
@@ -99,17 +99,18 @@ impl DumpRequest<'_> {
     }
 
     /// Whether the container must stay frozen for this migration or checkpoint.
-    fn keeps_frozen(self, have: &Instance) -> bool {
+    fn keeps_frozen(self, instance: &Instance) -> bool {
         match self {
             // The migration may be about to commit.
             DumpRequest::Migrate(migration) => {
-                self.is_started_on(have) || have.may_be_frozen_for(migration)
+                self.is_started_on(instance) || instance.may_be_frozen_for(migration)
             }
             DumpRequest::Checkpoint(assigned) => {
-                let taken = have.capture.as_ref().is_some_and(|c| matches!(c.outcome, Some(Ok(_))));
+                let taken =
+                    instance.capture.as_ref().is_some_and(|c| matches!(c.outcome, Some(Ok(_))));
                 let stops =
                     matches!(assigned.action, CheckpointAction::Take { leave_running: false, .. });
-                self.is_started_on(have) && taken && stops
+                self.is_started_on(instance) && taken && stops
             }
         }
     }
@@ -128,14 +129,14 @@ pub struct ReconcilePlan {
 pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64) -> ReconcilePlan {
     let mut plan = ReconcilePlan::default();
     for id in instances(assignment, observed) {
-        let have = observed.instances.get(&id);
+        let instance = observed.instances.get(&id);
         // Only one instance of a task may exist at a time, because instances share the IP address
         // and files.
-        if have.is_none() && has_other_epoch(observed, &id) {
+        if instance.is_none() && has_other_epoch(observed, &id) {
             continue;
         }
 
-        match decide(goal(assignment, &id), have, now_ms) {
+        match decide(goal(assignment, &id), instance, now_ms) {
             Next::Act(action) => plan.actions.push((id, *action)),
             Next::At(at_ms) => {
                 let earliest_ms = plan.wake_at_ms.unwrap_or(at_ms).min(at_ms);
@@ -157,7 +158,8 @@ pub fn reconcile_restarts(
 ) -> ReconcilePlan {
     let mut plan = reconcile(assignment, observed, now_ms);
     plan.actions.retain(|(id, action)| {
-        let has_exited = observed.instances.get(id).is_some_and(|have| have.last_exit.is_some());
+        let has_exited =
+            observed.instances.get(id).is_some_and(|instance| instance.last_exit.is_some());
         has_exited && matches!(action, InstanceAction::Start(_))
     });
     plan
@@ -179,8 +181,9 @@ pub fn waiting_instance<'a>(
     let assigned =
         assigned.filter(|assigned| assigned.side == Side::Target && assigned.peer == *from)?;
     let id = assigned.task.instance();
-    let have = observed.instances.get(&id).filter(|have| have.stage == InstanceStage::Waiting)?;
-    have.local_migration(migration)?;
+    let instance =
+        observed.instances.get(&id).filter(|instance| instance.stage == InstanceStage::Waiting)?;
+    instance.local_migration(migration)?;
     Some((id, assigned))
 }
 
@@ -270,10 +273,10 @@ fn act(action: InstanceAction) -> Next {
     Next::Act(Box::new(action))
 }
 
-/// Chooses the next step that takes one instance from its observed state, `have`, towards `goal`.
-/// `have` is `None` if the instance doesn't exist on this node.
-fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
-    match (goal, have) {
+/// Chooses the next step that takes one instance from its observed state towards `goal`.
+/// `instance` is `None` if it doesn't exist on this node.
+fn decide(goal: Goal<'_>, instance: Option<&Instance>, now_ms: u64) -> Next {
+    match (goal, instance) {
         // Only one worker operates on an instance at a time, so running or stopping the task has to
         // wait for a worker that is pausing or unpausing it.
         (
@@ -282,12 +285,12 @@ fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
         ) => Next::Settled,
         // A worker is stopping or starting a sidecar. Let it finish if the task is to keep running.
         // In every other case, cancel it to make way for the next action.
-        (Goal::Run(..), Some(have))
-            if have.sidecar_busy && have.stage == InstanceStage::Running =>
+        (Goal::Run(..), Some(instance))
+            if instance.sidecar_busy && instance.stage == InstanceStage::Running =>
         {
             Next::Settled
         }
-        (_, Some(have)) if have.sidecar_busy => cancel(have),
+        (_, Some(instance)) if instance.sidecar_busy => cancel(instance),
         // The container has died while it was migrating away. Don't restart it yet: the target may
         // have a complete copy, and a commit would discard what a new container has written. The
         // status report requests an abort, after which the container starts.
@@ -298,12 +301,12 @@ fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
         // A task that has finished must not run again, even if its instance is gone.
         (Goal::Run(task, _), None) if task.finished => Next::Settled,
         (Goal::Run(task, _), None) => act(InstanceAction::Start(task.clone())),
-        (Goal::Run(task, request), Some(have)) => keep_running(task, request, have, now_ms),
-        (Goal::Stop(task), Some(have)) => terminate(task, have, now_ms),
+        (Goal::Run(task, request), Some(instance)) => keep_running(task, request, instance, now_ms),
+        (Goal::Stop(task), Some(instance)) => terminate(task, instance, now_ms),
         (Goal::Hold(migration), None) => prepare(migration),
-        (Goal::Hold(migration), Some(have)) => hold(migration, have),
-        (Goal::Retain, Some(have)) => retain(have),
-        (Goal::Absent, Some(have)) => discard(have),
+        (Goal::Hold(migration), Some(instance)) => hold(migration, instance),
+        (Goal::Retain, Some(instance)) => retain(instance),
+        (Goal::Absent, Some(instance)) => discard(instance),
         (Goal::Stop(_) | Goal::Retain | Goal::Absent, None) => Next::Settled,
     }
 }
@@ -313,14 +316,14 @@ fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
 fn keep_running(
     task: &TaskAssignment,
     request: Option<DumpRequest<'_>>,
-    have: &Instance,
+    instance: &Instance,
     now_ms: u64,
 ) -> Next {
-    let is_requested_dump_started = request.is_some_and(|request| request.is_started_on(have));
-    match have.stage {
-        InstanceStage::Running => reconcile_running(task, request, have, now_ms),
-        InstanceStage::Exited | InstanceStage::Failed => restart(task, have, now_ms),
-        InstanceStage::Frozen if request.is_some_and(|request| request.keeps_frozen(have)) => {
+    let is_requested_dump_started = request.is_some_and(|request| request.is_started_on(instance));
+    match instance.stage {
+        InstanceStage::Running => reconcile_running(task, request, instance, now_ms),
+        InstanceStage::Exited | InstanceStage::Failed => restart(task, instance, now_ms),
+        InstanceStage::Frozen if request.is_some_and(|request| request.keeps_frozen(instance)) => {
             Next::Settled
         }
         InstanceStage::Frozen => act(InstanceAction::Thaw),
@@ -332,11 +335,11 @@ fn keep_running(
         // The migration was committed to this node, but the container that it should have restored
         // is lost. So the task starts afresh.
         InstanceStage::Waiting | InstanceStage::Broken => {
-            act(InstanceAction::Start(restart_assignment(task, have)))
+            act(InstanceAction::Start(restart_assignment(task, instance)))
         }
         // The worker is dumping the task for a migration or checkpoint that is no longer requested.
         InstanceStage::Copying | InstanceStage::Freezing if !is_requested_dump_started => {
-            cancel(have)
+            cancel(instance)
         }
         // Wait for the worker, or for the shim to respond.
         InstanceStage::Starting
@@ -356,41 +359,41 @@ fn keep_running(
 fn reconcile_running(
     task: &TaskAssignment,
     request: Option<DumpRequest<'_>>,
-    have: &Instance,
+    instance: &Instance,
     now_ms: u64,
 ) -> Next {
     // A pause applies only to the container that was running when it was requested. If this node
     // has counted more restarts than the assignment shows, that container has exited and been
     // replaced, and the leader doesn't know yet.
-    let should_pause = task.paused && have.restarts <= task.restarts;
-    if have.pause == PauseState::On {
+    let should_pause = task.paused && instance.restarts <= task.restarts;
+    if instance.pause == PauseState::On {
         return if should_pause { Next::Settled } else { act(InstanceAction::Unpause) };
     }
     // `filling` means that pages are still being copied into a restored container. A pause waits
     // until that is done.
-    if should_pause && !have.filling {
+    if should_pause && !instance.filling {
         return act(InstanceAction::Pause);
     }
 
     // Stop an unhealthy container. It is restarted like any other once it has exited.
-    if have.health.is_unhealthy() {
+    if instance.health.is_unhealthy() {
         return act(stop(task));
     }
 
     // Dumps and sidecars wait until all memory from an earlier restore has been filled in.
-    if have.filling {
+    if instance.filling {
         return Next::Settled;
     }
 
     // A dump takes priority, so that a crash-looping sidecar can't hold up a drain.
-    match request.and_then(|request| dump_to_start(request, have)) {
+    match request.and_then(|request| dump_to_start(request, instance)) {
         Some(dump) => act(dump),
-        None => reconcile_sidecars(task, have, now_ms),
+        None => reconcile_sidecars(task, instance, now_ms),
     }
 }
 
-fn reconcile_sidecars(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
-    match have.sidecar_needs.iter().min_by_key(|(_, need)| **need) {
+fn reconcile_sidecars(task: &TaskAssignment, instance: &Instance, now_ms: u64) -> Next {
+    match instance.sidecar_needs.iter().min_by_key(|(_, need)| **need) {
         None => Next::Settled,
         Some((name, SidecarNeed::Stop)) => act(InstanceAction::StopSidecar(name.clone())),
         Some((_, SidecarNeed::StartAt(at_ms))) if now_ms < *at_ms => Next::At(*at_ms),
@@ -400,22 +403,22 @@ fn reconcile_sidecars(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Ne
     }
 }
 
-fn is_part_of(have: &Instance, migration: &MigrationAssignment) -> bool {
-    have.local_migration(migration.migration).is_some()
+fn is_part_of(instance: &Instance, migration: &MigrationAssignment) -> bool {
+    instance.local_migration(migration.migration).is_some()
 }
 
-/// Returns the task assignment with which to restart the container `have`. A container that has run
-/// is never rolled back to its checkpoint, and one that is yet to be restored never falls back to a
-/// fresh start from its container image.
-fn restart_assignment(task: &TaskAssignment, have: &Instance) -> TaskAssignment {
-    let restore = if have.needs_restore(task) { task.restore.clone() } else { None };
+/// Returns the task assignment with which to restart `instance`. A container that has run is never
+/// rolled back to its checkpoint, and one that is yet to be restored never falls back to a fresh
+/// start from its container image.
+fn restart_assignment(task: &TaskAssignment, instance: &Instance) -> TaskAssignment {
+    let restore = if instance.needs_restore(task) { task.restore.clone() } else { None };
     TaskAssignment { restore, ..task.clone() }
 }
 
 /// Returns the action that starts a migration or checkpoint, if that is due. One that has failed on
 /// this node is aborted and never retried.
-fn dump_to_start(request: DumpRequest<'_>, have: &Instance) -> Option<InstanceAction> {
-    if request.is_started_on(have) {
+fn dump_to_start(request: DumpRequest<'_>, instance: &Instance) -> Option<InstanceAction> {
+    if request.is_started_on(instance) {
         return None;
     }
 
@@ -428,14 +431,14 @@ fn dump_to_start(request: DumpRequest<'_>, have: &Instance) -> Option<InstanceAc
     }
 }
 
-fn restart(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
-    if task.finished || (have.stage == InstanceStage::Exited && !have.needs_restart(task)) {
+fn restart(task: &TaskAssignment, instance: &Instance, now_ms: u64) -> Next {
+    if task.finished || (instance.stage == InstanceStage::Exited && !instance.needs_restart(task)) {
         return Next::Settled;
     }
 
-    let at_ms = have.retry_ms(task);
+    let at_ms = instance.retry_ms(task);
     if now_ms >= at_ms {
-        act(InstanceAction::Start(restart_assignment(task, have)))
+        act(InstanceAction::Start(restart_assignment(task, instance)))
     } else {
         Next::At(at_ms)
     }
@@ -450,13 +453,13 @@ fn stop(task: &TaskAssignment) -> InstanceAction {
 
 /// Chooses the next step for an instance of a task that should stop: stops it if it runs, cancels
 /// work in progress, and removes what is left.
-fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
-    match have.stage {
+fn terminate(task: &TaskAssignment, instance: &Instance, now_ms: u64) -> Next {
+    match instance.stage {
         // The container can't be signaled without its shim, but still gets its grace period.
         InstanceStage::Unresponsive => {
             let grace_ms = u64::try_from(task.template.termination_grace_period.as_millis())
                 .unwrap_or(u64::MAX);
-            let at_ms = have.since_ms.saturating_add(grace_ms);
+            let at_ms = instance.since_ms.saturating_add(grace_ms);
             if now_ms >= at_ms { act(InstanceAction::Remove) } else { Next::At(at_ms) }
         }
         InstanceStage::Running => act(stop(task)),
@@ -471,7 +474,7 @@ fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
         | InstanceStage::Preparing
         | InstanceStage::Restoring
         | InstanceStage::Copying
-        | InstanceStage::Freezing => cancel(have),
+        | InstanceStage::Freezing => cancel(instance),
         // These workers are left to finish.
         InstanceStage::Stopping
         | InstanceStage::Thawing
@@ -502,15 +505,15 @@ fn prepare(migration: &MigrationAssignment) -> Next {
 
 /// On a migration's target, keeps the incoming container until the migration is committed or
 /// aborted. A container left by an earlier, aborted migration is removed first.
-fn hold(migration: &MigrationAssignment, have: &Instance) -> Next {
-    let waits = is_part_of(have, migration) || have.stage == InstanceStage::Unresponsive;
-    if waits { Next::Settled } else { discard(have) }
+fn hold(migration: &MigrationAssignment, instance: &Instance) -> Next {
+    let waits = is_part_of(instance, migration) || instance.stage == InstanceStage::Unresponsive;
+    if waits { Next::Settled } else { discard(instance) }
 }
 
 /// On the source of a committed migration, keeps the container frozen until the target has fetched
 /// its post-copy memory.
-fn retain(have: &Instance) -> Next {
-    match have.stage {
+fn retain(instance: &Instance) -> Next {
+    match instance.stage {
         InstanceStage::Frozen => act(InstanceAction::Retain),
         // `Copying` and `Freezing` mean that the worker that sent the task hasn't ended yet. It is
         // about to, so it isn't canceled. An unresponsive shim may still have a frozen container.
@@ -531,13 +534,13 @@ fn retain(have: &Instance) -> Next {
         | InstanceStage::Preparing
         | InstanceStage::Restoring
         | InstanceStage::Releasing
-        | InstanceStage::Removing => discard(have),
+        | InstanceStage::Removing => discard(instance),
     }
 }
 
 /// Removes an instance that must not be on this node, without a grace period.
-fn discard(have: &Instance) -> Next {
-    match have.stage {
+fn discard(instance: &Instance) -> Next {
+    match instance.stage {
         InstanceStage::Removing => Next::Settled,
         InstanceStage::Running
         | InstanceStage::Exited
@@ -556,12 +559,12 @@ fn discard(have: &Instance) -> Next {
         | InstanceStage::Thawing
         | InstanceStage::Preparing
         | InstanceStage::Restoring
-        | InstanceStage::Releasing => cancel(have),
+        | InstanceStage::Releasing => cancel(instance),
     }
 }
 
-fn cancel(have: &Instance) -> Next {
-    if have.cancelled { Next::Settled } else { act(InstanceAction::Cancel) }
+fn cancel(instance: &Instance) -> Next {
+    if instance.cancelled { Next::Settled } else { act(InstanceAction::Cancel) }
 }
 
 #[cfg(test)]

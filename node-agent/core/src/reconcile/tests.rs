@@ -475,9 +475,9 @@ fn exit_during_transfer_counts_and_is_explained() {
         node.observed.instances.insert(id.clone(), Instance::new(stage, 0));
         node.observe("redis-0@1", exit(3));
 
-        let have = &node.observed.instances[&id];
-        assert_eq!((have.stage, have.consecutive_exits), (stage, 1));
-        assert!(have.message.contains("code 3"), "{stage:?}: {}", have.message);
+        let instance = &node.observed.instances[&id];
+        assert_eq!((instance.stage, instance.consecutive_exits), (stage, 1));
+        assert!(instance.message.contains("code 3"), "{stage:?}: {}", instance.message);
     }
 }
 

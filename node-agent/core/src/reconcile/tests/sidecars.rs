@@ -9,8 +9,8 @@ fn needing(need: SidecarNeed) -> TestNode {
     let mut node = TestNode::default();
     node.step(&running());
     node.observe("redis-0@1", InstanceEvent::Started);
-    for have in node.observed.instances.values_mut() {
-        have.sidecar_needs = [("side".into(), need)].into();
+    for instance in node.observed.instances.values_mut() {
+        instance.sidecar_needs = [("side".into(), need)].into();
     }
     node
 }
