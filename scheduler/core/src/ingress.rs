@@ -58,6 +58,25 @@ impl<'a> Site<'a> {
         self.routes[0].1.tls_secret(self.namespace)
     }
 
+    /// Returns the first of a certificate's `names` that the host's namespace has no right to.
+    /// Presenting such a certificate would keep another namespace from obtaining its own.
+    ///
+    /// A namespace has a right to its policy's domains, and to the hosts that it has. Those may be
+    /// outside the domains, if an admin has applied them or the policy has become stricter. A name
+    /// without a dot, such as a descriptive common name, doesn't count as a domain.
+    pub fn foreign_name<'n>(&self, names: &'n [String]) -> Option<&'n str> {
+        names.iter().map(String::as_str).find(|name| name.contains('.') && !self.has_right_to(name))
+    }
+
+    fn has_right_to(&self, name: &str) -> bool {
+        let spec = self.state.namespace_spec(self.namespace);
+        let mut own_hosts =
+            self.state.ingress_hosts().values().filter(|host| host.namespace() == self.namespace);
+
+        spec.is_some_and(|spec| spec.policy.allows_host(name))
+            || own_hosts.any(|host| ingress::covers(&host.name, name))
+    }
+
     /// A digest of everything that the host's configuration is made from.
     pub fn inputs(&self) -> u64 {
         let routes: Vec<_> = self
@@ -204,6 +223,10 @@ fn prefix(route: &IngressRoute) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use dray_model::namespace::NamespaceSpec;
+    use dray_model::object::{ObjectDefinition, ObjectSpec};
+    use dray_model::policy::NamespacePolicy;
+
     use super::*;
     use crate::Op;
     use crate::command::ImportedImage;
@@ -231,8 +254,8 @@ mod tests {
         assert!(port_warning(&routed_to(8080)).unwrap().ends_with("did you mean 80?"));
     }
 
-    #[test]
-    fn section_is_not_kept_once_its_workload_is_gone() {
+    /// Returns a cluster with one workload, which has the host `shop.test`.
+    fn cluster_with_host() -> State {
         let mut state = cluster(1);
         let node = "node-1".parse().unwrap();
         let reference = "web:1".into();
@@ -248,8 +271,29 @@ mod tests {
         let spec = routed_to(80).into();
         run(&mut state, Op::ApplyWorkload { name, labels: [].into(), spec }).unwrap();
 
+        state
+    }
+
+    #[test]
+    fn section_is_not_kept_once_its_workload_is_gone() {
+        let state = cluster_with_host();
         let section = Site::all(&state).next().unwrap().render("");
         assert!(caddyfile::has_its_backends(&state, &section));
         assert!(!caddyfile::has_its_backends(&cluster(1), &section));
+    }
+
+    #[test]
+    fn host_outside_the_domains_may_not_present_foreign_names() {
+        let mut state = cluster_with_host();
+        let names = ["shop.test", "my shop", "*.team.test", "blog.test"].map(String::from);
+        assert_eq!(Site::all(&state).next().unwrap().foreign_name(&names), None);
+
+        let domains = ["team.test".to_owned()].into();
+        let policy = NamespacePolicy { domains, ..NamespacePolicy::permissive() };
+        let spec = ObjectSpec::Namespace(NamespaceSpec { policy, ..NamespaceSpec::default() });
+        let narrowed = ObjectDefinition { name: "default".into(), labels: [].into(), spec };
+        run(&mut state, Op::PutObject(Box::new(narrowed))).unwrap();
+
+        assert_eq!(Site::all(&state).next().unwrap().foreign_name(&names), Some("blog.test"));
     }
 }

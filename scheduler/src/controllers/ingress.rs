@@ -22,7 +22,6 @@ use dray_model::event::EventLevel;
 use dray_model::ingress::{
     self, CADDYFILE_KEY, Certificate, HostStatus, ROUTES_DIR, TlsMode, covers,
 };
-use dray_model::namespace::NamespaceSpec;
 use dray_model::object::StatusEntry;
 use dray_model::secret::{PutMode, SecretEntries, SecretId, SecretKind};
 use dray_scheduler_core::command::{SecretWrite, StatusUpdate};
@@ -204,15 +203,7 @@ impl IngressController {
             names.join(", ")
         );
 
-        // A certificate for names outside the namespace's domains would keep other namespaces from
-        // obtaining their own, so refuse it. There are two exceptions. A host that is itself
-        // outside the domains, as after a change of the policy, isn't checked. And a name without a
-        // dot, such as a descriptive common name, doesn't count as a domain.
-        if let Some(NamespaceSpec { policy, .. }) = state.namespace_spec(site.namespace)
-            && policy.allows_host(site.host)
-            && let Some(foreign) =
-                names.iter().find(|name| name.contains('.') && !policy.allows_host(name))
-        {
+        if let Some(foreign) = site.foreign_name(&names) {
             bail!(
                 "the certificate in {id} is also for {foreign}, which is outside the namespace's \
                  `policy.domains`"
@@ -451,11 +442,14 @@ fn digest_of_inputs(state: &State) -> Option<u64> {
     let fingerprints: Vec<u64> =
         values.into_iter().flatten().map(|value| value.fingerprint).collect();
 
-    Some(digest_of(&(
-        task,
-        fingerprints,
-        Site::all(state).map(|site| site.inputs()).collect::<Vec<_>>(),
-    )))
+    // A namespace's domains decide which certificates its hosts may present.
+    let mut hosts = Vec::new();
+    for site in Site::all(state) {
+        let domains = state.namespace_spec(site.namespace).map(|spec| &spec.policy.domains);
+        hosts.push((site.inputs(), domains));
+    }
+
+    Some(digest_of(&(task, fingerprints, hosts)))
 }
 
 fn routes_id() -> SecretId {
