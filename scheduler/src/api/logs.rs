@@ -57,10 +57,11 @@ impl Api {
                 tokio::time::sleep(REOPEN_DELAY).await;
             }
 
-            // Opening the log fails while the task is between nodes. Ignore that: the next
-            // iteration tries again, unless the task has ended.
-            if let Ok(log) = self.open_log(&request).await {
-                forward_lines(log, &mut request, &out).await?;
+            match self.open_log(&request).await {
+                Ok(log) => forward_lines(log, &mut request, &out).await?,
+                Err(status) if loses_last_lines(phase, &status) => return Err(status),
+                // The log is gone, or the task is between nodes and the next iteration tries again.
+                Err(_) => {}
             }
         }
 
@@ -90,6 +91,12 @@ async fn forward_lines(
             Err(status) => return Err(relayed(&status, node.as_str())),
         }
     }
+}
+
+/// Whether a failure to open a log leaves lines unread for good. Only an exited task has a log that
+/// isn't opened again: a stopped or deleted task's log is removed with its container.
+fn loses_last_lines(phase: Option<TaskPhase>, status: &Status) -> bool {
+    phase == Some(TaskPhase::Exited) && status.code() != Code::NotFound
 }
 
 fn is_node_lost(status: &Status) -> bool {

@@ -144,11 +144,16 @@ impl FakeAgent {
 
     /// Reports all assigned tasks as running.
     pub(crate) async fn report_running(&self) {
+        self.report_phase(TaskPhase::Running).await;
+    }
+
+    /// Reports all assigned tasks as being in `phase`.
+    pub(crate) async fn report_phase(&self, phase: TaskPhase) {
         let tasks = self
             .assignment
             .tasks
             .values()
-            .map(|task| TaskReport::new(task.task.clone(), task.epoch, TaskPhase::Running, 1));
+            .map(|task| TaskReport::new(task.task.clone(), task.epoch, phase, 1));
         let report = Report { tasks: tasks.collect(), ..Default::default() };
         self.send(AgentMessage::Report(report)).await;
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dray_api::Object;
+use dray_model::TaskPhase;
 use dray_model::checkpoint::CheckpointFile;
 use dray_pki::tls::Credentials;
 use dray_proto::messages::{Hello, StoredCheckpoint};
@@ -297,10 +298,24 @@ impl PeerService for FakePeer {
     }
 
     /// Sends one log line, then stays open until the client disconnects.
+    ///
+    /// The logs of the containers `unreadable` and `removed` end at once if they are followed, and
+    /// otherwise fail to open.
     async fn logs(
         &self,
-        _: Request<wire::LogsRequest>,
+        request: Request<wire::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
+        let request = request.into_inner();
+        match request.container.as_str() {
+            "unreadable" | "removed" if request.follow => {
+                let ended: Self::LogsStream = Box::pin(tokio_stream::empty());
+                return Ok(Response::new(ended));
+            }
+            "unreadable" => return Err(Status::unavailable("the agent is restarting")),
+            "removed" => return Err(Status::not_found("the task has no container")),
+            _ => {}
+        }
+
         let open = self.opened();
         let line = wire::LogLine { text: b"hello".to_vec().into(), ..Default::default() };
         let first = tokio_stream::once(Ok(wire::LogsResponse { lines: vec![line], cursor: None }));
@@ -449,6 +464,24 @@ async fn logs_stream_closes_when_client_disconnects() {
     let unknown = wire::LogsRequest { task: "redis-9".into(), ..Default::default() };
     let refused = client.logs(unknown).await.unwrap_err();
     assert_eq!((refused.code(), Reason::of(&refused)), (Code::NotFound, Some(Reason::NotFound)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followed_log_fails_if_its_last_lines_are_unreadable() {
+    let (lab, _peer, agent) = with_task().await;
+    agent.report_phase(TaskPhase::Exited).await;
+    let mut client = ContainerServiceClient::new(lab.admin(lab.leader().await));
+
+    for (container, end) in [("unreadable", Err(Code::Unavailable)), ("removed", Ok(None))] {
+        let request = wire::LogsRequest {
+            task: "redis-0".into(),
+            container: container.into(),
+            follow: true,
+            ..Default::default()
+        };
+        let mut logs = client.logs(request).await.unwrap().into_inner();
+        assert_eq!(logs.message().await.map_err(|status| status.code()), end, "{container}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
