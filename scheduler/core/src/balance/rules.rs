@@ -202,7 +202,8 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
         let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
         (Reverse(rules.soft_rule_penalty(&planner.snapshot, node)), backoff_ms, &node.name)
     });
-    tasks.dedup_by_key(|(_, node)| &node.name);
+    let mut seen_nodes = BTreeSet::new();
+    tasks.retain(|&(_, node)| seen_nodes.insert(&node.name));
 
     for (task, source) in tasks.into_iter().take(TRIES) {
         if improve_task(planner, workload, task, source) {

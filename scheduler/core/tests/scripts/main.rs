@@ -351,3 +351,37 @@ fn refused_expansion_names_the_growth_of_all_volumes_on_the_node() {
         "needs 6Gi more (12Gi with the workload's other volumes), but node-1 has only 10Gi free";
     assert!(refusal.contains(expected), "{refusal}");
 }
+
+#[test]
+fn task_in_backoff_does_not_take_the_try_of_another_node() {
+    let mut bench = Bench::new();
+    run_all(
+        &mut bench,
+        &[
+            "node node-1 tracking=wp",
+            "import node-1 redis:7 sha256:i",
+            "node node-2 tracking=wp",
+            "node node-3 tracking=wp",
+            "apply web replicas=5 prefer=disk=ssd",
+            "settle",
+            "run node-1 node-2 node-3",
+            "node node-4 tracking=wp labels=disk:ssd",
+            // Only web-0, which shares node-1 with web-3, can migrate.
+            "report node-2 web-1 Running blocker=io_uring",
+            "report node-3 web-2 Running blocker=io_uring",
+            "report node-1 web-3 Running blocker=io_uring",
+            "report node-2 web-4 Running blocker=io_uring",
+            "measure 7200",
+        ],
+    );
+    let planned = bench.run("round").join("\n");
+    assert!(planned.starts_with("migrate web-0 to node-4"), "{planned}");
+
+    // The two fuller nodes take two of the three tries.
+    run_all(
+        &mut bench,
+        &["reserve m-1", "abort m-1 no image", "report node-3 web-2 Running blocker=none"],
+    );
+    let planned = bench.run("round").join("\n");
+    assert!(planned.starts_with("migrate web-2 to node-4"), "{planned}");
+}
