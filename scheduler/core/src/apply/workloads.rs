@@ -590,7 +590,8 @@ fn describe_volumes(
 
     match volumes.len() {
         0 => None,
-        1..=3 => Some(format!("volume {named}")),
+        1 => Some(format!("volume {named}")),
+        2..=3 => Some(format!("volumes {named}")),
         count => Some(format!("volumes {named} and {} more", count - 3)),
     }
 }
