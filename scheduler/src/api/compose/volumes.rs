@@ -85,15 +85,15 @@ impl VolumePlan {
         let mut involved = BTreeMap::new();
         let mut notes = Vec::new();
         for VolumeHandover { from, to, .. } in &handovers {
+            let mut stopped = Vec::new();
             for name in [&from.task.workload, &to.task.workload] {
                 if let Some(workload) = state.workload(name).filter(|one| project.owns(one)) {
                     involved.insert(name.clone(), workload.etag.clone());
+                    stopped.push(name);
                 }
             }
 
-            notes.push(format!(
-                "volume/{from} will be reassigned to {to}; both workloads will be stopped first"
-            ));
+            notes.push(handover_note(from, to, &stopped));
         }
 
         notes.extend(new_volume_notes(&services, &handovers, state));
@@ -147,6 +147,16 @@ impl VolumeHandover {
             Some(_) | None => Err(Reason::Conflict
                 .status(format!("volume/{from} or volume/{to} has changed during this call"))),
         }
+    }
+}
+
+/// Announces a handover, and the workloads that are stopped for it.
+fn handover_note(from: &VolumeId, to: &VolumeId, stopped: &[&WorkloadName]) -> String {
+    let note = format!("volume/{from} will be reassigned to {to}");
+    match stopped {
+        [] => note,
+        [name] => format!("{note}; workload/{name} will be stopped first"),
+        _ => format!("{note}; both workloads will be stopped first"),
     }
 }
 
@@ -437,6 +447,22 @@ mod tests {
 
         let both = check(&[("own!", &["data"]), ("db", &["data"])], &["own-0/data@n1"]);
         assert!(both.unwrap().is_empty());
+    }
+
+    #[test]
+    fn note_mentions_only_the_workloads_that_are_stopped() {
+        let from: VolumeId = "app-0/up".parse().unwrap();
+        let to: VolumeId = "web-0/up".parse().unwrap();
+        let both = [&from.task.workload, &to.task.workload];
+
+        for (count, ending) in [
+            (0, "will be reassigned to web-0/up"),
+            (1, "; workload/app will be stopped first"),
+            (2, "; both workloads will be stopped first"),
+        ] {
+            let note = handover_note(&from, &to, &both[..count]);
+            assert!(note.ends_with(ending), "{note}");
+        }
     }
 
     #[test]
