@@ -1,9 +1,20 @@
 """Makes requests relative to a namespace."""
 
-# Services whose objects are in no namespace.
-_CLUSTER_WIDE = {"ClusterService", "ImageService", "NamespaceService", "NodeService", "RegistryService", "UserService"}
+# Services whose names have no namespace, and whose lists can't be filtered by one.
+_CLUSTER_WIDE = {
+    "ClusterService",
+    "ImageService",
+    "IngressService",
+    "IpPoolService",
+    "NamespaceService",
+    "NodeService",
+    "RegistryService",
+    "TrustService",
+    "UserService",
+}
 # Services whose objects are numbered across the cluster, so that a `name` has no namespace.
 _NUMBERED = {"BalancerService", "EventService", "MigrationService"}
+# A restore's `schedule` isn't listed, because the scheduler looks it up in the namespace of `name`.
 _NAME_FIELDS = {"name", "names", "task", "tasks", "workload", "as_workload", "base", "to"}
 
 

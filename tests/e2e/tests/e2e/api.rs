@@ -202,7 +202,7 @@ fn guide(shell: &Shell) -> Result<()> {
 /// Nothing listens on the first address, so the client must fail over.
 fn python_takes_plurals_strings_and_dictionaries(cluster: &Cluster, shell: &Shell) -> Result<()> {
     let script = concat!("python - <<'END'\n", include_str!("api/plain_arguments.py"), "END");
-    shell.expect(script, &["['plain-0'] []", r"b'a  b\n'"])?;
+    shell.expect(script, &["['plain-0'] []", r"b'a  b\n'", "cluster-wide ["])?;
 
     cluster.ctl(&["delete", "plain"]).map(drop)
 }
