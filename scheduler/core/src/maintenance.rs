@@ -525,6 +525,7 @@ fn first_unsteady_task<'a>(
 
     for task in tasks.filter(should_serve) {
         let ready_ms = task.observed.last_transition_ms;
+        // The workload exists, because the task is wanted.
         let min_ready = state.workload(&task.id.workload)?.spec.update.min_ready;
         // A task that has been ready since before the maintenance needn't prove itself.
         let became_ready_recently = ready_ms > started_ms

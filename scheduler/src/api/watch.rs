@@ -28,7 +28,8 @@ use crate::raft::ring::Compacted;
 /// Number of objects that are rendered from one snapshot. No snapshot is kept while waiting for the
 /// client. A judgment: larger chunks take fewer turns, but keep other calls waiting for longer.
 const CHUNK_LEN: usize = 256;
-/// A chunk of large objects ends earlier, at this size.
+/// A chunk of large objects ends earlier, at this size. This bounds memory, not the size of a
+/// response, which has only one object.
 const CHUNK_BYTES: usize = 128 << 10;
 /// Stands for the hash of an object that the client of a resumed watch got from an earlier one.
 const UNKNOWN_HASH: u64 = 0;
@@ -232,6 +233,7 @@ impl<K: Kind, M> Watch<K, M> {
             let record =
                 K::table(state).get(id).filter(|record| self.selection.selects(state, id, record));
             // An append-only kind's objects never change, so nothing is remembered about them.
+            // Events, the only such kind, have about 1 KiB at most, so `CHUNK_LEN` bounds a chunk.
             if K::IS_APPEND_ONLY {
                 if let Some(record) = record {
                     updates.push((WatchEventType::Put, view.render(id, record)));
