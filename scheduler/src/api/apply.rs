@@ -1,32 +1,32 @@
 //! `ApplyService`: validates documents, pulls their images, and writes them as one transaction. The
 //! calls that write a single workload, secret or config take the same path.
 
+mod documents;
+mod origin;
+
 use std::collections::BTreeSet;
 
+pub(super) use documents::{Item, validate_documents};
+use documents::{read_documents, validate_in_namespace};
 use dray_api::access::{self, Right};
-use dray_api::manifest::{
-    self, Checked, CheckedSecret, CheckedWorkload, DOCUMENTS_MAX, Definition, Document, identify,
-};
-use dray_api::tree::Problem;
+use dray_api::manifest::{Checked, CheckedSecret, CheckedWorkload, Definition};
 use dray_model::image::PullPolicy;
 use dray_model::object::user::Role;
 use dray_model::secret::{PutMode, SecretKind};
 use dray_model::spec::Container;
-use dray_model::validate::Violation;
 use dray_model::{VolumeId, WorkloadName};
-use dray_proto::convert::ValidationError;
-use dray_proto::status::{LINE_KEY, Reason, violations, with_info};
 use dray_proto::v1 as wire;
 use dray_scheduler_core::apply::{assume_reassigned, changed_object_fields};
 use dray_scheduler_core::command::{Precondition, SecretWrite};
-use dray_scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
+use dray_scheduler_core::{Op, Reply, State, WorkloadChange};
 use futures::{StreamExt, stream};
-use tonic::{Code, Request, Status};
+pub(super) use origin::Origin;
+use origin::{DocumentError, pull_error};
+use tonic::{Request, Status};
 use wire::apply_response::Message;
 use wire::apply_result::Result as Applied;
 use wire::apply_service_server::ApplyService;
 
-use super::error::{invalid, refusal_status};
 use super::images::assume_pulled;
 use super::kind::if_match;
 use super::stream::{ResponseStream, Sender, produce};
@@ -52,25 +52,6 @@ pub(super) struct ApplyOptions {
     /// The old and new names of volumes that a dry run assumes to have been reassigned.
     pub(super) reassigned: Vec<(VolumeId, VolumeId)>,
 }
-
-/// Where a request's documents came from, which decides how an error names their fields.
-pub(super) enum Origin {
-    /// YAML or JSON text. An error names the line.
-    Text(Vec<Document>),
-    /// A list of messages. An error names the document's position in it.
-    Messages,
-    /// A call that writes a single object. Its error stays as it is.
-    Single,
-}
-
-/// A valid document, and the etag that its object must have.
-pub(super) struct Item {
-    object: Checked,
-    etag: String,
-}
-
-/// An error, and the position of the document that caused it.
-type DocumentError = (usize, Status);
 
 impl ApplyService for Api {
     type ApplyStream = ResponseStream<wire::ApplyResponse>;
@@ -423,27 +404,6 @@ impl Api {
     }
 }
 
-impl Item {
-    /// Has the write refused if the object exists, so that it can't replace what somebody else has
-    /// created since the caller found it missing.
-    pub(super) fn require_absent(&mut self) {
-        // No object has this etag, and a missing object matches any.
-        self.etag = "absent".into();
-    }
-
-    pub(super) fn change(&self) -> Change {
-        match &self.object {
-            Checked::Workload(workload) => Change::Workload(workload.name.clone()),
-            Checked::Secret(secret) => Change::Secret(Box::new(secret.id.clone())),
-            Checked::Object(object) => Change::Object(object.key()),
-        }
-    }
-
-    pub(super) fn workload(&self) -> Option<&CheckedWorkload> {
-        if let Checked::Workload(workload) = &self.object { Some(workload) } else { None }
-    }
-}
-
 /// Returns the right that a kind's `Put` call needs. A kind without such a call is for cluster
 /// admins only.
 fn put_right(kind: &str) -> Right {
@@ -494,197 +454,6 @@ fn needs_pull(state: &State, container: &Container) -> bool {
 
 fn workloads(items: &[Item]) -> impl Iterator<Item = (usize, &CheckedWorkload)> {
     items.iter().enumerate().filter_map(|(i, item)| Some((i, item.workload()?)))
-}
-
-impl Origin {
-    /// Combines the errors of documents into one that names their fields. An error that isn't about
-    /// a document, such as a lost leader, is returned as it is.
-    fn combine_errors(&self, mut errors: Vec<DocumentError>) -> Status {
-        // A call that writes a single object has no documents to name, so its error also stays as
-        // it is.
-        let is_single = matches!(self, Origin::Single);
-        let passes_through = |(_, status): &DocumentError| is_single || is_about_cluster(status);
-        if let Some(position) = errors.iter().position(passes_through) {
-            let (_, status) = errors.swap_remove(position);
-            return status;
-        }
-
-        let mut violations = Vec::new();
-        for (i, status) in &errors {
-            violations.extend(
-                violations_of(status).into_iter().map(|violation| self.locate(*i, violation)),
-            );
-        }
-
-        // The first error decides the reason and the line number.
-        let reason = errors
-            .first()
-            .and_then(|(_, status)| Reason::of(status))
-            .unwrap_or(Reason::InvalidField);
-        let status = reason.with_violations(&ValidationError { violations });
-        with_line(status, errors.first().and_then(|error| self.line_of(error)))
-    }
-
-    /// Returns the line of an error's first field, if the documents came as text.
-    fn line_of(&self, (i, status): &DocumentError) -> Option<usize> {
-        let Origin::Text(documents) = self else { return None };
-        let first = violations_of(status).into_iter().next()?;
-        Some(documents[*i].position_of(&first.field).line)
-    }
-
-    /// Converts the error of a transaction whose steps write the documents at the positions in
-    /// `order`.
-    fn write_error(&self, refusal: Refusal, order: &[usize]) -> Status {
-        let Refusal::Transaction { refusals } = refusal else { return refusal_status(refusal) };
-        self.combine_errors(
-            refusals
-                .into_iter()
-                .map(|(step, refusal)| (order[step], refusal_status(refusal)))
-                .collect(),
-        )
-    }
-
-    fn locate(&self, i: usize, Violation { field, problem }: Violation) -> Violation {
-        match self {
-            Origin::Text(documents) => in_text(
-                i,
-                Problem { position: documents[i].position_of(&field), field, text: problem },
-            ),
-            Origin::Messages | Origin::Single => {
-                Violation { field: format!("documents[{i}].{field}"), problem }
-            }
-        }
-    }
-}
-
-fn in_text(i: usize, Problem { position, field, text }: Problem) -> Violation {
-    let dot = if field.is_empty() { "" } else { "." };
-    Violation {
-        field: format!("manifests[{i}]{dot}{field}"),
-        problem: format!("line {}: {text}", position.line),
-    }
-}
-
-fn with_line(status: Status, line: Option<usize>) -> Status {
-    match line {
-        Some(line) => with_info(&status, LINE_KEY, line.to_string()),
-        None => status,
-    }
-}
-
-/// Returns the fields of a document that an error is about.
-fn violations_of(status: &Status) -> Vec<Violation> {
-    let field = match (violations(status), Reason::of(status)) {
-        (named, _) if !named.is_empty() => return named,
-        (_, Some(Reason::EtagMismatch)) => "metadata.etag",
-        (_, Some(Reason::TooLarge)) => "spec.template.containers[0].resources",
-        _ => "metadata.name",
-    };
-    vec![Violation { field: field.into(), problem: status.message().into() }]
-}
-
-/// Whether an error is about the schedulers, whatever the documents say.
-fn is_about_cluster(status: &Status) -> bool {
-    use Reason::{
-        ClusterKey, ClusterOnHold, NoLeader, NotBootstrapped, OutcomeUnknown, Overloaded,
-    };
-    matches!(
-        Reason::of(status),
-        Some(NoLeader | OutcomeUnknown | NotBootstrapped | Overloaded | ClusterOnHold | ClusterKey)
-    )
-}
-
-/// Blames a failed pull on the container's image, unless the schedulers are at fault.
-fn pull_error(status: Status, field: &str, image: &str) -> Status {
-    if is_about_cluster(&status) {
-        return status;
-    }
-    let reason = Reason::of(&status).filter(|reason| reason.code() != Code::Unavailable);
-    let violation = ValidationError::field(field, format!("pulling {image}: {}", status.message()));
-    reason.unwrap_or(Reason::ImageRefused).with_violations(&violation)
-}
-
-/// Returns a request's documents, which are either text or messages.
-fn read_documents(
-    text: &str,
-    messages: Vec<wire::Document>,
-) -> Result<(Vec<Definition>, Origin), Status> {
-    if !text.is_empty() && !messages.is_empty() {
-        return Err(invalid("documents", "must be empty if `manifests` is set"));
-    }
-
-    let mut definitions = Vec::new();
-    let origin = if messages.is_empty() {
-        let documents = parse_text(text)?;
-        definitions.extend(documents.iter().map(|document| document.definition.clone()));
-        Origin::Text(documents)
-    } else {
-        for (i, message) in messages.into_iter().enumerate() {
-            let empty_error = || invalid(&format!("documents[{i}]"), "is empty");
-            definitions.push(message.object.ok_or_else(empty_error)?);
-        }
-        Origin::Messages
-    };
-
-    if !(1..=DOCUMENTS_MAX).contains(&definitions.len()) {
-        return Err(invalid("manifests", format!("must have from 1 to {DOCUMENTS_MAX} documents")));
-    }
-
-    Ok((definitions, origin))
-}
-
-fn parse_text(text: &str) -> Result<Vec<Document>, Status> {
-    let mut documents = Vec::new();
-    let mut problems = Vec::new();
-    for (i, parsed) in manifest::parse(text).into_iter().enumerate() {
-        match parsed {
-            Ok(document) => documents.push(document),
-            Err(found) => problems.extend(found.into_iter().map(|problem| (i, problem))),
-        }
-    }
-
-    let Some((_, first)) = problems.first() else { return Ok(documents) };
-    let line = first.position.line;
-    let violations = problems.into_iter().map(|(i, problem)| in_text(i, problem)).collect();
-    Err(with_line(ValidationError { violations }.into(), Some(line)))
-}
-
-/// Validates documents, as far as that needs no cluster. `origin` words the errors.
-pub(super) fn validate_documents(
-    definitions: Vec<Definition>,
-    origin: &Origin,
-) -> Result<Vec<Item>, Status> {
-    validate_in_namespace(definitions, None).map_err(|errors| origin.combine_errors(errors))
-}
-
-/// Validates documents for a request that may name a `namespace` for them. Returns the errors of
-/// all documents.
-fn validate_in_namespace(
-    definitions: Vec<Definition>,
-    namespace: Option<&str>,
-) -> Result<Vec<Item>, Vec<DocumentError>> {
-    let mut items = Vec::new();
-    let mut errors = Vec::new();
-    let mut seen: BTreeSet<String> = BTreeSet::new();
-    for (i, mut definition) in definitions.into_iter().enumerate() {
-        let qualified = manifest::qualify(&mut definition, namespace);
-        let (kind, wire::Metadata { name, etag, .. }) = identify(&definition);
-        let key = format!("{kind}/{name}");
-        let etag = etag.clone();
-
-        match qualified.and_then(|()| manifest::check(definition)) {
-            Err(error) => errors.push((i, error.into())),
-            Ok(_) if seen.contains(&key) => {
-                errors.push((i, invalid("metadata.name", format!("{key} is defined twice"))));
-            }
-            Ok(object) => {
-                seen.insert(key);
-                items.push(Item { object, etag });
-            }
-        }
-    }
-
-    if errors.is_empty() { Ok(items) } else { Err(errors) }
 }
 
 fn render_change(change: WorkloadChange) -> i32 {
