@@ -3,33 +3,30 @@
 //! A kind implements [`Kind`] in its own file, and gets its read calls from [`reads!`]. Objects are
 //! rendered from a snapshot of the state, so a reader never holds the lock that Raft needs.
 
+mod selection;
+mod wait;
+
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::marker::PhantomData;
-use std::ops::Bound::{Excluded, Unbounded};
 use std::str::FromStr;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use dray_api::Object;
-use dray_api::wait::Verdict;
-use dray_model::selector::{Labels, Selector};
+use dray_model::selector::Labels;
 use dray_model::{Condition, namespace};
 use dray_proto::status::Reason;
-use dray_proto::time::{WireTime, from_ms};
+use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use dray_scheduler_core::hash::digest;
 use dray_scheduler_core::place::waiting::PendingReasons;
 use dray_scheduler_core::{Change, Op, State};
 use imbl::OrdMap;
-use tokio::time::{Instant, sleep};
+pub(super) use selection::Selection;
 use tonic::{Response, Status};
+pub(super) use wait::WAIT_TIMEOUT_DEFAULT;
 
-use super::error::{invalid, parse_field};
+use super::error::parse_field;
 use super::{Api, WriteOptions};
-use crate::access::auth::denied;
-use crate::cluster::{RpcResult, STALENESS_MAX};
+use crate::cluster::RpcResult;
 
 /// As in kubectl's `--chunk-size`.
 pub(super) const PAGE_SIZE_DEFAULT: u32 = 500;
@@ -39,18 +36,8 @@ pub(super) const PAGE_SIZE_MAX: u32 = 5000;
 pub(super) const PAGE_BYTES_MAX: usize = 2 << 20;
 /// A tenant can leave the page of each open call unread.
 const TENANT_PAGE_BYTES_MAX: usize = 128 << 10;
-const SELECTOR_KEYS_MAX: usize = 32;
-/// Enough to name all workloads of one `Apply`.
-const SELECTOR_VALUES_MAX: usize = dray_api::manifest::DOCUMENTS_MAX;
-const SELECTOR_BYTES_MAX: usize = 128 << 10;
-pub(super) const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
-/// The least time between two checks of one waiter.
-const WAIT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// How often an object is rendered again if it can change without a log entry.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The pseudo-condition of an object that doesn't exist.
-const DELETED: &str = "Deleted";
-const NAMESPACE: &str = "namespace";
 
 pub(super) static NO_LABELS: Labels = Labels::new();
 
@@ -159,139 +146,6 @@ impl<'a> View<'a> {
     }
 }
 
-/// The objects that a list or a watch is restricted to.
-pub(super) struct Selection<K> {
-    labels: Selector,
-    /// The filter's requirements for `namespace`.
-    namespaces: Selector,
-    /// The filter's other requirements.
-    filter: Selector,
-    /// The only namespaces that the caller may see.
-    visible: Option<BTreeSet<String>>,
-    kind: PhantomData<K>,
-}
-
-impl<K: Kind> Selection<K> {
-    pub(super) fn parse(labels: &str, filter: &str) -> Result<Selection<K>, Status> {
-        let labels = parse_selector(labels, "label_selector")?;
-        let filter = parse_selector(filter, "filter")?;
-        let own = ["name"].into_iter().chain(K::IS_NAMESPACED.then_some(NAMESPACE));
-        let known: Vec<&str> = own.chain(K::FIELDS.iter().map(|(name, _)| *name)).collect();
-        if let Some(unknown) = filter.keys().find(|key| !known.contains(key)) {
-            return Err(invalid(
-                "filter",
-                format!("unknown field {unknown:?}; the fields are {}", known.join(", ")),
-            ));
-        }
-
-        let (namespaces, filter) = filter.partition(NAMESPACE);
-        Ok(Selection { labels, namespaces, filter, visible: None, kind: PhantomData })
-    }
-
-    /// Hides what the caller may not see. Asking only for such namespaces is an error, and not an
-    /// empty list.
-    pub(super) fn restrict(self, api: &Api) -> Result<Selection<K>, Status> {
-        let visible = api.namespaces();
-        if visible
-            .as_ref()
-            .is_some_and(|own| !own.iter().any(|name| self.namespaces.admits(NAMESPACE, name)))
-        {
-            let user = api.user().unwrap_or_default();
-            let own = Vec::from_iter(visible.unwrap_or_default());
-            return Err(denied(format!(
-                "user {user} may not list {}; the user's namespaces are: {}",
-                self.namespaces,
-                own.join(", ")
-            )));
-        }
-
-        Ok(Selection { visible, ..self })
-    }
-
-    pub(super) fn selects(&self, state: &State, id: &K::Id, record: &K::Record) -> bool {
-        K::is_shown(record)
-            && (self.visible.is_none() || K::namespace(state, id).is_some())
-            && self.admits_namespace(state, id)
-            && self.filter.selects_by(|key| field_value::<K>(id, record, key))
-            && self.labels.selects(K::labels(state, record))
-    }
-
-    /// Whether an object of this name could be selected.
-    pub(super) fn admits_name(&self, state: &State, id: &K::Id) -> bool {
-        self.filter.admits("name", &K::name_of(id)) && self.admits_namespace(state, id)
-    }
-
-    fn admits_namespace(&self, state: &State, id: &K::Id) -> bool {
-        let is_unrestricted = self.namespaces.keys().next().is_none() && self.visible.is_none();
-        if is_unrestricted {
-            return true;
-        }
-
-        let Some(name) = K::namespace(state, id) else { return true };
-        self.namespaces.admits(NAMESPACE, &name)
-            && self.visible.as_ref().is_none_or(|own| own.contains(&name))
-    }
-
-    /// Iterates over the selected records, starting after the given one.
-    pub(super) fn records<'a>(
-        &self,
-        state: &'a State,
-        after: Option<K::Id>,
-    ) -> impl Iterator<Item = (&'a K::Id, &'a K::Record)> {
-        let all = K::table(state).range((after.map_or(Unbounded, Excluded), Unbounded));
-        all.filter(|(id, record)| self.selects(state, id, record))
-    }
-
-    /// Returns the token of the page after `last`. Its checksum ties it to this kind and selection.
-    fn token(&self, last: &str) -> String {
-        let checksum =
-            digest(format!("{}\0{}\0{}\0{last}", K::NAME, self.labels, self.filter).as_bytes());
-        BASE64.encode([&checksum.to_le_bytes(), last.as_bytes()].concat())
-    }
-
-    /// Returns the last object of the page before the one with this token.
-    fn parse_token(&self, token: &str) -> Result<Option<K::Id>, Status> {
-        if token.is_empty() {
-            return Ok(None);
-        }
-
-        let last = BASE64
-            .decode(token)
-            .ok()
-            .and_then(|bytes| String::from_utf8(bytes.get(8..)?.to_vec()).ok());
-        let id = last.filter(|last| self.token(last) == token).and_then(|last| last.parse().ok());
-        id.map(Some).ok_or_else(|| {
-            invalid("page_token", "is not a token of this list with these selectors")
-        })
-    }
-}
-
-/// Reads a field that a filter selects by. The only one that isn't in [`Kind::FIELDS`] is the name.
-/// An empty field counts as absent.
-fn field_value<K: Kind>(id: &K::Id, record: &K::Record, key: &str) -> Option<String> {
-    let value = match K::FIELDS.iter().find(|(name, _)| *name == key) {
-        Some((_, read)) => read(record),
-        None => K::name_of(id),
-    };
-    if value.is_empty() { None } else { Some(value) }
-}
-
-/// Parses a selector that is small enough to be matched against every object.
-fn parse_selector(text: &str, field: &str) -> Result<Selector, Status> {
-    let is_short =
-        text.len() <= SELECTOR_BYTES_MAX && text.matches(',').count() < SELECTOR_VALUES_MAX;
-    let selector = is_short.then(|| parse_field::<Selector>(text, field)).transpose()?;
-    selector.filter(|selector| selector.keys().count() <= SELECTOR_KEYS_MAX).ok_or_else(|| {
-        invalid(
-            field,
-            format!(
-                "must have at most {SELECTOR_KEYS_MAX} requirements and {SELECTOR_VALUES_MAX} \
-                 short values"
-            ),
-        )
-    })
-}
-
 /// One page of a list, the next page's token, and the log index at which the page was read.
 type Page<K> = (Vec<K>, String, u64);
 
@@ -376,94 +230,6 @@ impl Api {
         (items, String::new())
     }
 
-    /// Waits until `judge` finds an object's condition met or failed.
-    ///
-    /// `condition` is the name of one of the object's conditions, or `Deleted` to wait until the
-    /// object is gone. Fails after `timeout`, or if this scheduler loses the leader.
-    pub(super) async fn wait<K: Kind>(
-        &self,
-        name: &str,
-        condition: &str,
-        timeout: Option<prost_types::Duration>,
-        judge: impl Fn(&K, &wire::Condition) -> Verdict,
-    ) -> RpcResult<K> {
-        let id = K::id(name)?;
-        let started = Instant::now();
-        let timeout = match timeout {
-            Some(_) => Duration::from_millis(timeout.ms()),
-            None => WAIT_TIMEOUT_DEFAULT,
-        };
-        let is_deletion = condition.eq_ignore_ascii_case(DELETED);
-
-        // Subscribe before the first check, so that no later change is missed.
-        let raft = self.cluster.handle();
-        let mut applied = raft.subscribe_applied();
-        let mut status = raft.subscribe_status();
-        self.check_visible::<K>(&self.snapshot().await?, &id)?;
-
-        loop {
-            // Each check counts against the caller's share of this scheduler's time. `turn` is
-            // dropped before the pause, so that waiting doesn't count.
-            let turn = self.turn().await;
-            let check_started = Instant::now();
-            let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
-                if is_deletion {
-                    return Ok(Response::new(K::named(name)));
-                }
-                return Err(K::not_found(id));
-            };
-
-            let verdict = match object.condition(condition) {
-                Some(found) => judge(&object, found),
-                None if is_deletion => Verdict::Pending("it still exists".into()),
-                None => return Err(unknown_condition(&object, condition)),
-            };
-
-            let subject = K::change(&id);
-            match verdict {
-                Verdict::Met(_) => return Ok(Response::new(object)),
-                Verdict::Failed(why) => {
-                    return Err(Reason::ConditionFailed.status(format!("{subject}: {why}")));
-                }
-                Verdict::Pending(why) if started.elapsed() >= timeout => {
-                    let message =
-                        format!("timed out waiting for {subject} to be {condition}: {why}");
-                    return Err(Reason::WaitTimeout.status(message));
-                }
-                Verdict::Pending(_) => {}
-            }
-            drop(turn);
-
-            let time_left = || timeout.saturating_sub(started.elapsed());
-            // Pause for ten times as long as the check took, so that a waiter takes at most a tenth
-            // of a CPU, however often the state changes.
-            let pause = WAIT_PAUSE_MIN.max(10 * check_started.elapsed());
-            sleep(pause.min(time_left())).await;
-
-            // Wait for a reason to check again. Cancel safe: all arms only wait. The senders live
-            // as long as `raft`.
-            tokio::select! {
-                _ = applied.changed() => {}
-                _ = status.changed() => {}
-                // `require_leader` below then finds out whether the leader is lost.
-                () = self.cluster.clone().until_stale(STALENESS_MAX) => {}
-                // A volatile object can change without a log entry.
-                () = sleep(RECHECK_INTERVAL), if is_volatile => {}
-                () = sleep(time_left()) => {}
-            }
-
-            self.require_leader().await?;
-        }
-    }
-
-    /// Returns an object from this scheduler's state, and whether it can change without a log
-    /// entry.
-    fn find_with_volatility<K: Kind>(&self, id: &K::Id) -> Option<(K, bool)> {
-        let state = self.stale_snapshot();
-        let mut view = View::new(self, &state);
-        Some((view.find(id)?, K::is_volatile(&state, K::table(&state).get(id)?, view.now_ms)))
-    }
-
     /// Writes to one object, provided that it has `etag` if that is set. Returns the object
     /// afterwards.
     pub(super) async fn update<K: Kind>(
@@ -507,15 +273,6 @@ impl Api {
 /// Makes an operation conditional on an object's etag, unless `etag` is empty.
 pub(super) fn if_match(object: Change, etag: &str, op: Op) -> Op {
     if etag.is_empty() { op } else { Op::IfMatch { object, etag: etag.into(), op: Box::new(op) } }
-}
-
-fn unknown_condition(object: &impl Object, condition: &str) -> Status {
-    let known: Vec<&str> =
-        object.conditions().iter().map(|known| known.r#type.as_str()).chain([DELETED]).collect();
-    invalid(
-        "condition",
-        format!("unknown condition {condition:?}; the conditions are {}", known.join(", ")),
-    )
 }
 
 /// Returns the metadata that [`Kind::render`] sets.
@@ -631,32 +388,3 @@ macro_rules! reads {
     };
 }
 pub(super) use reads;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn page_token_is_tied_to_its_list() {
-        let tasks = |filter| Selection::<wire::Task>::parse("", filter).unwrap();
-        let token = tasks("node=a").token("db-7");
-        assert_eq!(tasks("node=a").parse_token(&token).unwrap(), Some("db-7".parse().unwrap()));
-        assert!(tasks("node=b").parse_token(&token).is_err());
-        assert!(
-            Selection::<wire::Volume>::parse("", "node=a").unwrap().parse_token(&token).is_err()
-        );
-
-        for forged in ["x", "AAAA", &token[1..], &format!("{token}A")] {
-            assert!(tasks("node=a").parse_token(forged).is_err(), "{forged}");
-        }
-    }
-
-    #[test]
-    fn unknown_filter_field_lists_the_known_ones() {
-        let error = Selection::<wire::Task>::parse("", "host=a").map(drop).unwrap_err();
-        assert_eq!(
-            error.message(),
-            "filter: unknown field \"host\"; the fields are name, namespace, workload, node, phase"
-        );
-    }
-}
