@@ -1,11 +1,12 @@
-//! Describes an outgoing transfer: the task, the parameters and the stream.
+//! Describes an outgoing transfer: the task, the parameters, the stream, and how it can fail.
 
 use std::net::Ipv4Addr;
 
+use dray_migration::verify::VerifyMode;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::MigrationParams;
+use dray_model::migration::{MigrationParams, MigrationStats};
 use tokio_util::sync::CancellationToken;
 
 use super::MigrationSource;
@@ -33,4 +34,38 @@ pub(super) struct TransferRequest {
     pub(super) to: NodeName,
     /// The migration, or `None` when taking a checkpoint.
     pub(super) migration: Option<MigrationAssignment>,
+}
+
+/// Why sending a task's state for a migration or checkpoint failed, and whether the container was
+/// left frozen.
+pub(super) struct TransferFailure {
+    pub(super) cause: anyhow::Error,
+    pub(super) frozen: bool,
+    /// Migration statistics collected before the failure.
+    pub(super) stats: MigrationStats,
+}
+
+impl OutgoingTransfer<'_> {
+    /// Returns whether the freeze must wait for closed sockets to finish sending. Not for
+    /// checkpoints, which keep no connections, nor on nodes configured to accept such losses.
+    pub(super) fn waits_for_closed_sockets(&self) -> bool {
+        self.request.migration.is_some()
+            && self.source.machine.config.migration.verify != VerifyMode::Security
+    }
+}
+
+impl TransferFailure {
+    pub(super) fn new(cause: anyhow::Error, frozen: bool) -> TransferFailure {
+        TransferFailure { cause, frozen, stats: MigrationStats::default() }
+    }
+}
+
+/// Converts an error into a `TransferFailure` that says the container is still running, not frozen.
+pub(super) fn failed_while_running(cause: anyhow::Error) -> TransferFailure {
+    TransferFailure::new(cause, false)
+}
+
+/// Converts an error into a `TransferFailure` that says the container was left frozen.
+pub(super) fn failed_while_frozen(cause: anyhow::Error) -> TransferFailure {
+    TransferFailure::new(cause, true)
 }

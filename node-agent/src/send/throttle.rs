@@ -12,6 +12,7 @@ use dray_linux::error::OsContext as _;
 use dray_model::ids::InstanceId;
 use dray_runtime::{Cgroup, CpuQuota};
 
+use super::MigrationSource;
 use crate::files::{read_json, write_json};
 use crate::instance::{
     ContainerName, InstanceContainer, active_containers, restore_io_limits, restore_limits,
@@ -89,6 +90,13 @@ impl Quota {
         let used_us = self.cgroup.usage()?.cpu_us.saturating_sub(before_us);
         let elapsed_us = micros(since.elapsed());
         Ok(used_us * 1000 / elapsed_us.max(1))
+    }
+}
+
+/// Restores the CPU quota of a container that keeps running, if it was throttled.
+pub(super) async fn unthrottle(source: &MigrationSource, id: &InstanceId) {
+    if let Err(error) = source.machine.blocking_for(id, lift_throttle).await {
+        tracing::error!("failed to restore the container's CPU quota: {error:#}");
     }
 }
 

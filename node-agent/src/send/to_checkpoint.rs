@@ -19,12 +19,13 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::migration::{
-    TransferFailure, failed_while_frozen, failed_while_running, preflight, unthrottle,
+use super::outgoing::{
+    OutgoingTransfer, TransferFailure, TransferRequest, failed_while_frozen, failed_while_running,
 };
-use super::outgoing::{OutgoingTransfer, TransferRequest};
+use super::preflight::preflight;
 use super::stream::{CheckpointMessages, MigrationStream};
 use super::task::DumpCandidate;
+use super::throttle::unthrottle;
 use super::{MigrationSource, thaw};
 use crate::machine::{blocking, spawn_blocking};
 use crate::rpc::{self, ResponseSender};
