@@ -285,13 +285,13 @@ async fn follow_drain(
     out: &mut Printer,
 ) -> anyhow::Result<DrainOutcome> {
     let mut nodes = WatchCache::<Node>::open(client, Selection::any_of("name", [node])).await?;
-    let mut wait_for_drain = pin!(wait_for_end(client, node));
+    let mut pending_end = pin!(wait_for_drain_end(client, node));
     let mut drain_end = None;
-    let mut waiting = Spinner::new(out);
+    let mut spinner = Spinner::new(out);
 
     loop {
         for line in departures.take_newly_finished() {
-            waiting.print_above(out, &line);
+            spinner.print_above(out, &line);
         }
 
         // The watch may deliver the end of the last migration after the wait has returned.
@@ -305,13 +305,13 @@ async fn follow_drain(
         if let Some(text) =
             nodes.objects.get(node).and_then(|node| progress_message(node, active_migration))
         {
-            waiting.set_message_quietly(out, text);
+            spinner.set_message_quietly(out, text);
         }
 
-        // Cancel-safe: `wait_for_drain` outlives the loop, and a cache holds no change across an
+        // Cancel-safe: `pending_end` outlives the loop, and a cache holds no change across an
         // await.
         tokio::select! {
-            end = &mut wait_for_drain, if drain_end.is_none() => drain_end = Some(end?),
+            end = &mut pending_end, if drain_end.is_none() => drain_end = Some(end?),
             changed = nodes.changed() => changed?,
             changed = departures.migrations.changed() => changed?,
         }
@@ -330,7 +330,7 @@ struct DrainEnd {
 ///
 /// # Errors
 /// Fails if the node has been uncordoned.
-async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
+async fn wait_for_drain_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
     // `--timeout` also limits each call. The scheduler must respond well before that, so that the
     // user sees the timeout of the whole wait, and not that of a call.
     let timeout =
@@ -364,9 +364,11 @@ async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
         let dry_run = DrainNodeRequest { validate_only: true, ..drain_request(node, deadline) };
         let plan = request_drain(client, dry_run).await?;
         let is_node_lost = current.liveness() == Liveness::Lost;
-        let is_stuck =
+        // If nothing is blocked and the call has only timed out, the condition can still be met,
+        // for example once a migration that involves the node has finished.
+        let is_wait_futile =
             plan.migrating.is_empty() && (has_condition_failed || !plan.blocked.is_empty());
-        if is_node_lost || is_stuck {
+        if is_node_lost || is_wait_futile {
             return Ok(DrainEnd { blocked: plan.blocked, is_node_lost });
         }
     }
@@ -392,7 +394,7 @@ fn progress_message(node: &Node, active_migration: Option<&Migration>) -> Option
 struct Departures<'a> {
     migrations: WatchCache<'a, Migration>,
     /// The finished migrations that have been printed, or that predate the drain.
-    known: BTreeSet<String>,
+    already_finished: BTreeSet<String>,
     /// The tasks that have migrated during the drain.
     migrated: BTreeSet<String>,
 }
@@ -401,8 +403,8 @@ impl<'a> Departures<'a> {
     async fn open(client: &'a Client, node: &str) -> Result<Departures<'a>, CallError> {
         let migrations = WatchCache::open(client, Selection::any_of("source", [node])).await?;
         let finished = migrations.objects.iter().filter(|(_, migration)| is_finished(migration));
-        let known = finished.map(|(name, _)| name.clone()).collect();
-        Ok(Departures { migrations, known, migrated: BTreeSet::new() })
+        let already_finished = finished.map(|(name, _)| name.clone()).collect();
+        Ok(Departures { migrations, already_finished, migrated: BTreeSet::new() })
     }
 
     fn active_migration(&self) -> Option<&Migration> {
@@ -413,10 +415,10 @@ impl<'a> Departures<'a> {
     fn take_newly_finished(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
         for (name, migration) in &self.migrations.objects {
-            if !is_finished(migration) || self.known.contains(name) {
+            if !is_finished(migration) || self.already_finished.contains(name) {
                 continue;
             }
-            self.known.insert(name.clone());
+            self.already_finished.insert(name.clone());
 
             let Migration { task, target, failure, .. } = migration;
             if migration.phase() == MigrationPhase::Aborted {

@@ -341,7 +341,7 @@ async fn follow(
                     let removed = false;
                     print_change(&object, removed, &mut table, out)?;
                 }
-                // Events aren't remembered, because their expiry is not worth a row.
+                // `Event` objects aren't remembered, because their expiry is not worth a row.
                 if matches_now && object.kind() != ObjectKind::Event {
                     last_printed.insert(object.name(), object);
                 }

@@ -95,6 +95,7 @@ impl Machine {
             print_if_exists(&format!("{AGENT_CERTIFICATE_DIR}/{CLUSTER_ID_FILE}")),
             print_if_exists(AGENT_CONFIG),
             print_if_exists(SCHEDULER_CONFIG),
+            // `Shell::run` sets this variable to `$SSH_CONNECTION`, which sudo drops.
             "echo \"$ssh_connection\"".into(),
             "ip -o -4 address 2>/dev/null || true".into(),
             "[ ! -d /run/systemd/system ] || echo yes".into(),
@@ -103,8 +104,16 @@ impl Machine {
             "dpkg --print-architecture 2>/dev/null || true".into(),
         ];
         let outputs = shell.run_each(&commands).await?;
-        let [cluster, node, scheduler, connection, addresses, systemd, agent_path, architecture] =
-            &outputs[..]
+        let [
+            cluster_id,
+            agent_config,
+            scheduler_config,
+            connection,
+            addresses,
+            systemd,
+            agent_path,
+            architecture,
+        ] = &outputs[..]
         else {
             bail!("unexpected output from {shell}");
         };
@@ -114,9 +123,9 @@ impl Machine {
             connection.split(' ').nth(2).and_then(|address| address.parse::<Ipv4Addr>().ok());
 
         Ok(Machine {
-            cluster: if cluster.is_empty() { None } else { Some(cluster.clone()) },
-            node: parse_config(node, AGENT_CONFIG, &shell)?,
-            scheduler: parse_config(scheduler, SCHEDULER_CONFIG, &shell)?,
+            cluster: if cluster_id.is_empty() { None } else { Some(cluster_id.clone()) },
+            node: parse_config(agent_config, AGENT_CONFIG, &shell)?,
+            scheduler: parse_config(scheduler_config, SCHEDULER_CONFIG, &shell)?,
             ssh_address: ssh_address.filter(|address| !address.is_loopback()),
             addresses: addresses.clone(),
             has_systemd: !systemd.is_empty(),

@@ -49,7 +49,7 @@ pub(crate) use target::{
 pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
 use tonic::{Response, Status};
 pub(crate) use user::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};
-pub(crate) use workload::{is_job, runs, status as workload_status};
+pub(crate) use workload::{is_job, runs_table, status as workload_status};
 
 use crate::output::Scope;
 

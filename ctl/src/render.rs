@@ -90,7 +90,7 @@ pub(crate) fn table(objects: &[Object], style: PrintOptions<'_>) -> String {
 /// Returns the column headers for an object kind.
 pub(crate) fn heading(kind: ObjectKind, style: PrintOptions<'_>) -> Vec<&'static str> {
     let info = kind.info();
-    let first = style.scope.column().filter(|_| kind.namespacing() != Namespacing::None);
+    let first = style.scope.namespace_column().filter(|_| kind.namespacing() != Namespacing::None);
     let more = if style.format == Format::Wide { info.wide_columns } else { &[] };
     let labels = has_labels_column(kind, style).then_some("LABELS");
     [first.as_slice(), info.columns, more, labels.as_slice()].concat()
@@ -111,7 +111,7 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
 
     // The cells have full names, which are displayed relative to the listed namespace.
     if object.kind().namespacing() != Namespacing::None {
-        if style.scope.column().is_some() {
+        if style.scope.namespace_column().is_some() {
             cells.insert(0, object.namespace().to_owned());
         }
 
@@ -119,7 +119,7 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
             if title == "NAME" {
                 *cell = object.name_in(style.scope);
             } else if NAME_COLUMNS.contains(&title) && !cell.is_empty() {
-                *cell = spell_names(cell, style.scope);
+                *cell = relative_names(cell, style.scope);
             }
         }
     }
@@ -137,7 +137,7 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
 }
 
 /// Spells the full names in a cell of one of the [`NAME_COLUMNS`] relative to `scope`.
-fn spell_names(cell: &str, scope: Scope<'_>) -> String {
+fn relative_names(cell: &str, scope: Scope<'_>) -> String {
     let mut items = Vec::new();
     for item in cell.split(',') {
         items.push(match item.split_once('/') {

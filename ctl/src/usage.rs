@@ -47,7 +47,7 @@ pub(crate) async fn fetch_task_usage(
 /// Renders the `top tasks` table.
 pub(crate) fn task_table(tasks: &[MeasuredTask], scope: Scope<'_>) -> String {
     let rows = tasks.iter().map(|task| task_row(task, scope)).collect();
-    table::plain(&[scope.column().as_slice(), &TASK_COLUMNS].concat(), rows)
+    table::plain(&[scope.namespace_column().as_slice(), &TASK_COLUMNS].concat(), rows)
 }
 
 fn task_row(task: &MeasuredTask, scope: Scope<'_>) -> Vec<String> {

@@ -124,7 +124,7 @@ pub(crate) async fn unless_interrupted<T>(
 }
 
 /// Runs steps that are safe to repeat, and cleans up after Ctrl-C.
-pub(crate) async fn resumable(
+pub(crate) async fn run_repeatable_steps(
     steps: impl AsyncFnOnce(&mut Printer) -> anyhow::Result<()>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {

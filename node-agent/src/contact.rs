@@ -51,7 +51,7 @@ impl LeaderContact {
     }
 
     /// Records a leader's welcome.
-    pub(crate) fn welcome(&self, duration_ms: u64) {
+    pub(crate) fn record_welcome(&self, duration_ms: u64) {
         self.update(|lease| *lease = NodeLease { duration_ms, heard_ms: boot_ms(), ..*lease });
     }
 

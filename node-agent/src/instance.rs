@@ -26,16 +26,16 @@ pub(crate) use counters::{Links, continue_totals, read_totals};
 pub(crate) use demand::TaskDemand;
 pub(crate) use dump::{criu_logs, dump_dir, dump_free_bytes, recreate_dir, remove_dump};
 pub(crate) use generation::{first_generation, write_new_generation_ids};
-pub(crate) use headroom::{restore_cpu_limits, restore_limits};
+pub(crate) use headroom::{restore_cpu_and_memory_limits, restore_cpu_limits};
 pub(crate) use io_limits::{UnlimitedIo, lift_io_limits, restore_io_limits};
 pub(crate) use logs::{log_dir, log_trees, previous_log_dir};
 pub(crate) use priority::{FreezePriority, cpu_shares, reset_priorities};
 pub(crate) use registry::InstanceMap;
-pub(crate) use shim::{find, live, runtime_id};
+pub(crate) use shim::{live_container, reconnect_to_shim, runtime_id};
 pub(crate) use trees::{archive_of, disk_bytes, trees, upper_dir, writable_dir, writable_layer};
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
     LocalVolume, VolumeContents, attach_volume, close_volumes, close_volumes_except,
-    complete_imports, discard, grow_in_use, local_volume, may_warm_up, notices_opens, open_volumes,
-    stored_volumes, sweep_imports, thaw_all, volume_dir, volumes,
+    complete_imports, discard, grow_mounted_volumes, local_volume, may_warm_up, notices_opens,
+    open_volumes, stored_volumes, sweep_imports, thaw_all, volume_dir, volumes,
 };

@@ -105,6 +105,7 @@ pub struct Options {
 }
 
 /// Runs the agent until it receives SIGTERM or SIGINT. Containers keep running after it exits.
+/// With `--check` or `--drain`, only validates the configuration or has the node drained.
 ///
 /// # Errors
 /// Fails if the configuration is invalid or the machine lacks a required feature.

@@ -69,7 +69,7 @@ pub(crate) struct Lifecycle {
     pub(crate) workers: InstanceMap<TaskTracker>,
     /// Task instances whose main container has exited while this agent keeps their sidecars running
     /// and watched.
-    survivors: InstanceMap<()>,
+    with_surviving_sidecars: InstanceMap<()>,
     /// Network packets buffered for containers that are restored but not yet resumed.
     pub(crate) packets: InstanceMap<PacketBuffers>,
 }
@@ -90,7 +90,7 @@ impl Lifecycle {
             source: source.clone(),
             policy: policy.clone(),
             workers: InstanceMap::default(),
-            survivors: InstanceMap::default(),
+            with_surviving_sidecars: InstanceMap::default(),
             packets: InstanceMap::default(),
         }
     }

@@ -99,7 +99,7 @@ impl Machine {
 
         let (criu, criu_version) = criu::find(&config.data_dir).unzip();
         let cgroups = open_cgroups(&config)?;
-        ids::ensure_unchanged(&config)?;
+        ids::ensure_first_id_unchanged(&config)?;
         let limits = NodeLimits::from_config(&config)?;
 
         // The version is empty if the node has no CRIU.
@@ -122,7 +122,7 @@ impl Machine {
             network: OnceCell::default(),
             config,
         }));
-        machine.reserve_devices()?;
+        machine.reserve_device_numbers()?;
 
         Ok(machine)
     }
@@ -136,7 +136,7 @@ impl Machine {
 
     /// Sets up the node's network with the addressing assigned by the leader. Idempotent; fails if
     /// the addressing has changed.
-    pub(crate) async fn join(&self, addressing: NodeAddressing) -> Result<()> {
+    pub(crate) async fn join_network(&self, addressing: NodeAddressing) -> Result<()> {
         let spec = NodeSpec {
             overlay: ipnet::Ipv4Net::new(addressing.overlay_ip, addressing.cidr.prefix_len())?,
             resolver: addressing.cidr.resolver(),

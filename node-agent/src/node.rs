@@ -74,12 +74,12 @@ impl NodeActor {
         let store = StateStore::open(&machine.config)?;
         let state = store.read()?;
         if let Some(addressing) = state.membership.place {
-            machine.join(addressing).await?;
+            machine.join_network(addressing).await?;
         }
 
         channels.assignment.send_replace(state.assignment.clone());
         undo_interrupted_transfers(&machine, &context.lifecycle.node).await;
-        let observed = adopt::adopt(&context, &state.assignment).await?;
+        let observed = adopt::adopt_instances(&context, &state.assignment).await?;
         Ok(NodeActor {
             machine,
             context,
@@ -137,12 +137,12 @@ impl NodeActor {
                 // Persist first: if the addressing has changed, joining fails and the agent exits,
                 // then uses the new addressing on restart.
                 self.persist().await;
-                self.machine.join(place).await?;
+                self.machine.join_network(place).await?;
             }
             NodeMessage::Assigned(assignment) => self.accept_assignment(assignment).await,
             NodeMessage::LeaseRenewed => self.renew_leases(),
             NodeMessage::ContainersChanged(id) => self.observe_containers(&id),
-            NodeMessage::ShimResolved(id) => self.reinspect(id).await,
+            NodeMessage::ShimResolved(id) => self.reinspect_if_unresponsive(id).await,
             NodeMessage::InstanceEvent(id, event) => {
                 tracing::debug!(instance = %id, ?event, "instance event");
                 self.observed.observe(&id, event, unix_ms());
@@ -195,7 +195,7 @@ impl NodeActor {
     }
 
     /// Inspects a task instance again after its shim (container parent process) was unresponsive.
-    async fn reinspect(&mut self, id: InstanceId) {
+    async fn reinspect_if_unresponsive(&mut self, id: InstanceId) {
         if self
             .observed
             .instances

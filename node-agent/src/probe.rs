@@ -254,14 +254,14 @@ async fn probe_container(
         node.send_event(&member.instance, InstanceEvent::HealthChanged(task_health)).await;
     };
 
-    // Continue from the results of an earlier agent or node. Without any, assume good health.
+    // Continue from the results of an earlier agent or node.
     let mut results = match load_health(machine, member) {
         Some(stored) => stored.results,
-        None => ProbeResults::resume(unix_ms()),
+        None => ProbeResults::assume_healthy(unix_ms()),
     };
 
-    // Run the hook only if the stored results lack its outcome. The results that `resume` assumes
-    // count the hook as done.
+    // Run the hook only if the stored results lack its outcome. `assume_healthy` counts the hook as
+    // done.
     if results.post_start.is_none()
         && let Some(hook) = &probes.post_start
     {

@@ -30,7 +30,7 @@ mod warm_up;
 
 use budget::MemoryBudget;
 pub(crate) use fetch::spawn_postcopy_fetch;
-pub(crate) use filesystems::{mounts_to_take, why_devices_change};
+pub(crate) use filesystems::{mounts_to_take_over, why_devices_change};
 pub(crate) use from_checkpoint::restore_checkpoint;
 pub(crate) use memory_stream::receive as receive_memory_stream;
 pub(crate) use migration::receive;

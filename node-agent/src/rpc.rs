@@ -46,7 +46,7 @@ pub(crate) fn peer_client(
 }
 
 /// Asks a peer for how long it has heard from no leader. `None` means that it didn't respond.
-pub(crate) async fn ask_silence(
+pub(crate) async fn ask_leader_silence(
     machine: &Machine,
     name: &NodeName,
     peer: &PeerNode,

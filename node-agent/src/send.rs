@@ -53,7 +53,7 @@ pub(crate) use history::PastCosts;
 pub(crate) use migration::send;
 pub(crate) use pages::serve_pages;
 pub(crate) use periodic::run_preflights;
-pub(crate) use task::{DumpCandidate, blocks};
+pub(crate) use task::{DumpCandidate, blocks_engine};
 pub(crate) use thaw::{resume, thaw};
 pub(crate) use throttle::{is_throttled, lift_throttle};
 pub(crate) use to_checkpoint::take_checkpoint;
@@ -83,7 +83,7 @@ pub(crate) struct MigrationSource {
     pub(crate) rechecks: InstanceMap<()>,
     /// Tasks whose next migration prefers CRIU, since some failures in the freeze can't fall back.
     aborted_pre_restores: InstanceMap<()>,
-    pub(crate) execs: execs::ExecDeadlines,
+    pub(crate) exec_deadlines: execs::ExecDeadlines,
     /// Limits the combined bandwidth of all migrations from this node.
     pacer: Pacer,
 }
@@ -108,7 +108,7 @@ impl MigrationSource {
             history: MigrationHistory::default(),
             rechecks: InstanceMap::default(),
             aborted_pre_restores: InstanceMap::default(),
-            execs: Default::default(),
+            exec_deadlines: Default::default(),
         }
     }
 }

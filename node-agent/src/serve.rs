@@ -122,7 +122,7 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
         .http2_keepalive_timeout(Some(Duration::from_secs(5)))
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
-        // The default of 16 KiB would cost a migration a write for each.
+        // The default of 16 KiB would make a migration do one write per 16 KiB.
         .max_frame_size(256 << 10)
         .add_service(service)
         .add_service(NodeImageServiceServer::new(agent.clone()))

@@ -29,7 +29,7 @@ pub(crate) use archive::{
     Archive, ArchivePart, ArchiveReader, ArchiveWriter, METADATA_ARCHIVE, PAGE_CACHE_BYTES_MAX,
     PRE_RESTORE_ARCHIVE, PageCache, SidecarMetadata, TaskMetadata, TreeChecksums,
 };
-pub(crate) use coding::{Pages, decode, decompress, encode, ranges, runs};
+pub(crate) use coding::{Pages, decode, decompress, encode, ranges_of_runs, runs};
 use dray_agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 pub(crate) use memfds::{announce_memfd, announced_memfd};
 pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};

@@ -196,7 +196,7 @@ impl Api {
 
     /// Fails if this scheduler has lost its leader for good, so that a long call doesn't serve a
     /// stale state.
-    async fn require_leader(&self) -> Result<(), Status> {
+    async fn fail_if_cut_off(&self) -> Result<(), Status> {
         if self.cluster.is_cut_off() {
             self.cluster.read_barrier().await?;
         }
@@ -204,14 +204,14 @@ impl Api {
     }
 
     /// Waits for the caller's turn; see [`crate::access::share`].
-    async fn turn(&self) -> Option<Turn> {
-        self.caller.as_ref()?.turn(Duration::ZERO).await
+    async fn wait_for_turn(&self) -> Option<Turn> {
+        self.caller.as_ref()?.wait_for_turn(Duration::ZERO).await
     }
 
     /// Waits until the caller may cause work elsewhere.
     async fn charge(&self, cost: Duration) {
         if let Some(caller) = &self.caller {
-            caller.turn(cost).await;
+            caller.wait_for_turn(cost).await;
         }
     }
 
@@ -222,7 +222,7 @@ impl Api {
         input_bytes: u64,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.turn().await;
+        let turn = self.wait_for_turn().await;
         if turn.is_none() && input_bytes <= SHORT_REQUEST_BYTES_MAX as u64 {
             return Ok(work());
         }

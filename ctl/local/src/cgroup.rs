@@ -20,7 +20,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CgroupLocation {
     /// The cgroup path as written in the node agents' configuration files.
-    pub(crate) configured: String,
+    pub(crate) path_in_config: String,
     /// The cgroup's directory in each mounted cgroup hierarchy (only one on cgroup v2).
     pub(crate) dirs: Vec<PathBuf>,
 }
@@ -31,14 +31,14 @@ pub(crate) struct CgroupLocation {
 pub(crate) fn locate(name: &str) -> Result<CgroupLocation> {
     if Path::new(MOUNT).join("cgroup.controllers").exists() {
         let dirs = vec![Path::new(MOUNT).join(name)];
-        return Ok(CgroupLocation { configured: format!("/{name}"), dirs });
+        return Ok(CgroupLocation { path_in_config: format!("/{name}"), dirs });
     }
 
     let read =
         |file: &str| fs::read_to_string(file).with_context(|| format!("failed to read {file}"));
     let own = own_dirs(&read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?);
     let dirs = own.into_iter().map(|dir| dir.join(name)).collect();
-    Ok(CgroupLocation { configured: name.to_owned(), dirs })
+    Ok(CgroupLocation { path_in_config: name.to_owned(), dirs })
 }
 
 /// Sets the CPU weight of the parent cgroup of all containers to a quarter of a node agent's, as

@@ -54,7 +54,7 @@ impl ClusterRecord {
 
         let layout = Layout { dir: dir.to_owned(), ..self.layout };
         let location = cgroup::locate(&layout.cgroup())?;
-        let choices = ClusterSettings { cgroup: location.configured, ..self.choices };
+        let choices = ClusterSettings { cgroup: location.path_in_config, ..self.choices };
         Ok(Self { layout, choices, cgroups: location.dirs, ..self })
     }
 

@@ -112,7 +112,7 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
     let mut settings = ClusterSettings {
         cpu: DEFAULT_NODE_CPU.to_owned(),
         memory: DEFAULT_NODE_MEMORY.to_owned(),
-        cgroup: parent_cgroup.configured,
+        cgroup: parent_cgroup.path_in_config,
         ..ClusterSettings::default()
     };
     apply_options(&mut settings, options);

@@ -126,19 +126,20 @@ async fn ensure_images(
     Ok(())
 }
 
-/// Prints the scheduler's messages until it has finished, and collects its results in `deployed`.
+/// Prints the scheduler's messages until it has finished, and collects its results in `deployed`,
+/// where they remain after an error. Skips the warnings that the local conversion has printed.
 async fn read_responses(
     mut responses: Responses,
     deployed: &mut Deployed,
     options: DeployOptions,
     printed_warnings: &[String],
     out: &mut Printer,
-    report: &impl Fn(&Applied, &mut Printer) -> anyhow::Result<()>,
+    print_result: &impl Fn(&Applied, &mut Printer) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     while let Some(message) = responses.next(out).await? {
         match message {
             Message::Result(wire::ApplyResult { result: Some(result) }) => {
-                report(&result, out)?;
+                print_result(&result, out)?;
                 deployed.results.push(result);
             }
             Message::Orphan(name) if options.prune => deployed.orphans.push(name),

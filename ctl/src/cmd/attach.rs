@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::Code;
 
 use crate::output::Printer;
-use crate::stream::container::{ContainerArgs, ContainerRef, containers, next, open_streams};
+use crate::stream::container::{ContainerArgs, ContainerRef, container_client, next, open_streams};
 use crate::stream::exec::{terminal_size, termination_signal};
 use crate::terminal::RawMode;
 
@@ -29,7 +29,7 @@ const REATTACH_TIMEOUT: Duration = Duration::from_secs(30);
 const REATTACH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the connection to the container stays open after the user types the detach keys, so
 /// that earlier input is delivered.
-const DETACH_DELAY: Duration = Duration::from_millis(200);
+const INPUT_DELIVERY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of bytes per read of stdin.
 const INPUT_CHUNK_BYTES: usize = 32 << 10;
 /// Number of chunks of input that may wait to be sent.
@@ -170,7 +170,7 @@ impl Session {
     async fn open(client: &Client, wanted: &ContainerRef) -> anyhow::Result<Session> {
         let ContainerRef { task, container } = wanted.clone();
         let first = AttachRequest { message: Some(Input::Start(AttachStart { task, container })) };
-        let call = async |channel, requests| containers(channel).attach(requests).await;
+        let call = async |channel, requests| container_client(channel).attach(requests).await;
         let (requests, mut output) = open_streams(client, first, call).await?;
         match next(&mut output).await?.and_then(|first| first.message) {
             Some(Output::Attached(attached)) => Ok(Session { requests, output, attached }),
@@ -257,7 +257,8 @@ fn read_stdin(
         }
 
         if wants_to_detach {
-            std::thread::sleep(DETACH_DELAY);
+            // Detaching closes the connection, so first let the earlier input arrive.
+            std::thread::sleep(INPUT_DELIVERY_DELAY);
             // The container may have exited in the meantime.
             let _ = detach.send(());
             return;

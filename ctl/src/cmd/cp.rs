@@ -25,7 +25,7 @@ use crate::object::{Operand, TaskOrWorkload};
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::output::progress::TransferProgress;
-use crate::stream::container::{ContainerRef, containers, next};
+use crate::stream::container::{ContainerRef, container_client, next};
 use crate::wait::unless_interrupted;
 
 /// Maximum number of archive bytes per gRPC message.
@@ -167,8 +167,9 @@ async fn download(
 
     let ContainerRef { task, container } = from;
     let request = CopyOutRequest { task, container, path, follow_link: args.follow_link };
-    let mut responses =
-        client.call(async |channel| containers(channel).copy_out(request.clone()).await).await?;
+    let mut responses = client
+        .call(async |channel| container_client(channel).copy_out(request.clone()).await)
+        .await?;
 
     // Unpacking blocks, so it runs on a thread that reads the archive from a channel.
     let (chunks, queue) = mpsc::channel::<Bytes>(QUEUED_CHUNKS);
@@ -225,7 +226,7 @@ async fn upload(
 
     // The archive can't be sent twice, so the upload can't fail over to another scheduler. Find one
     // that responds before starting it.
-    let mut service = containers(responsive_channel(client, &task).await?);
+    let mut service = container_client(responsive_channel(client, &task).await?);
 
     // An archive from stdin has no single top-level name. The empty name makes the node unpack all
     // of its entries into `path`.

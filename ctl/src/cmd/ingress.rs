@@ -17,7 +17,7 @@ use dray_proto::v1::{self as wire, exec_request, exec_response};
 
 use crate::apply::request::{self, Responses};
 use crate::output::{Printer, message_yaml};
-use crate::stream::container::{containers, next, open_streams};
+use crate::stream::container::{container_client, next, open_streams};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};
 
 const INTERNAL_CA_PATH: &str = "/data/caddy/pki/authorities/local/root.crt";
@@ -224,7 +224,7 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
         ..Default::default()
     };
     let first = wire::ExecRequest { message: Some(exec_request::Message::Start(start)) };
-    let call = async |channel, requests| containers(channel).exec(requests).await;
+    let call = async |channel, requests| container_client(channel).exec(requests).await;
     let (_requests, mut responses) = open_streams(client, first, call).await.context(
         "failed to reach the ingress; try again, or see `clusterctl ingress enable` if it is off",
     )?;

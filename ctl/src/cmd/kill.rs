@@ -9,7 +9,7 @@ use dray_proto::v1::SignalRequest;
 
 use crate::object::only_task;
 use crate::output::Printer;
-use crate::stream::container::containers;
+use crate::stream::container::container_client;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -48,7 +48,9 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
             validate_only: false,
         };
 
-        client.call(async |channel| containers(channel).signal(request.clone()).await).await?;
+        client
+            .call(async |channel| container_client(channel).signal(request.clone()).await)
+            .await?;
         out.line(format_args!("task/{} signaled", request.task))?;
     }
 

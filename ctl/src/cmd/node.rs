@@ -16,7 +16,7 @@ use crate::listing::{self, ListOptions};
 use crate::object::ObjectKind;
 use crate::output::Printer;
 use crate::output::escape::printable;
-use crate::wait::resumable;
+use crate::wait::run_repeatable_steps;
 
 const APPROVE_HELP: &str = "\
 Examples:
@@ -101,10 +101,12 @@ pub(crate) async fn run(
                 .await;
         }
         Command::Add(args) => {
-            return resumable(async |out| add::run(args, connection, out).await, out).await;
+            return run_repeatable_steps(async |out| add::run(args, connection, out).await, out)
+                .await;
         }
         Command::Remove(args) => {
-            return resumable(async |out| remove::run(args, connection, out).await, out).await;
+            return run_repeatable_steps(async |out| remove::run(args, connection, out).await, out)
+                .await;
         }
         Command::Approve { node: name, claims, yes } => {
             let claims = claims.clone().unwrap_or_default();

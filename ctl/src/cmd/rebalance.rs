@@ -112,17 +112,29 @@ pub(crate) async fn run(
         }
     }
 
+    print_machine_readable(out, args, &plan, &started)?;
+    Ok(code)
+}
+
+/// Prints the plan as data, or the names of its migrations. Prints nothing in the formats for
+/// people, whose output comes before the wait.
+fn print_machine_readable(
+    out: &mut Printer,
+    args: &Args,
+    plan: &RebalanceResponse,
+    migrations: &[Migration],
+) -> anyhow::Result<()> {
     match args.output {
         Format::Table | Format::Wide => {}
-        Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(&plan)))?,
+        Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(plan)))?,
         Format::Name => {
-            for migration in &started {
+            for migration in migrations {
                 out.line(format_args!("migration/{}", migration.name()))?;
             }
         }
     }
 
-    Ok(code)
+    Ok(())
 }
 
 /// Prints the planned and the blocked migrations, and each node's load before and after them.
@@ -145,17 +157,18 @@ fn print_plan(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyho
     let loads = plan.nodes.iter().map(load_row);
     out.table(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads)?;
 
-    let planned = plan.migrations.len();
-    if planned == 0 && plan.blocked.is_empty() {
+    let planned_count = plan.migrations.len();
+    if planned_count == 0 && plan.blocked.is_empty() {
         out.line("\nno migrations planned: no task would benefit enough to justify the cost")?;
-    } else if planned == 0 {
+    } else if planned_count == 0 {
         out.line(format_args!(
             "\nno migrations planned: {} would benefit but cannot be migrated (listed above)",
             count(plan.blocked.len(), "task")
         ))?;
-    } else if planned == args.max_migrations as usize {
+    } else if planned_count == args.max_migrations as usize {
         out.note(format_args!(
-            "reached the limit of --max-migrations {planned}; more tasks may benefit from migration"
+            "reached the limit of --max-migrations {planned_count}; more tasks may benefit from \
+             migration"
         ));
     }
 

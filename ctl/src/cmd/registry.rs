@@ -154,8 +154,8 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Stores a registry's credentials and settings in the cluster. Without a username, only changes
-/// the settings.
+/// Stores a registry's credentials and settings in the cluster. Without `--username` or
+/// `--from-docker`, only changes the settings.
 async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let host = registry_name(&args.host);
     let (username, password) = match &args.username {

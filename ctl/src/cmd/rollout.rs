@@ -13,7 +13,7 @@ use dray_proto::v1::{
     PauseRolloutRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload, WorkloadStatus,
 };
 
-use crate::object::{is_job, runs, workload_status};
+use crate::object::{is_job, runs_table, workload_status};
 use crate::output::Printer;
 use crate::output::text::{age, dry_suffix};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
@@ -184,7 +184,7 @@ async fn set_paused(
 fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     let now_ms = unix_ms();
     if is_job(workload) {
-        out.bytes(runs(workload, now_ms).as_bytes())?;
+        out.bytes(runs_table(workload, now_ms).as_bytes())?;
         return Ok(());
     }
 

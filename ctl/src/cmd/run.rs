@@ -156,7 +156,7 @@ impl Args {
         if self.is_service() && !self.detach {
             bail_usage!("--restart always requires -d, because the container never finishes");
         }
-        if self.is_interactive() && self.restart.mode() != RestartMode::Never {
+        if self.runs_through_exec() && self.restart.mode() != RestartMode::Never {
             bail_usage!("with -i and -t, --restart requires -d");
         }
 
@@ -178,7 +178,7 @@ impl Args {
 
     /// Whether this is an attached `run -i` or `-t`, in which the container only sleeps and the
     /// user's command runs through `exec`.
-    fn is_interactive(&self) -> bool {
+    fn runs_through_exec(&self) -> bool {
         (self.stdin || self.tty) && !self.detach
     }
 }
@@ -239,7 +239,7 @@ async fn run_attached(
 
     // An interactive workload is always deleted, because its container would sleep forever.
     let has_failed_or_was_interrupted = matches!(attached, Err(_) | Ok(None));
-    if has_failed_or_was_interrupted || args.rm || args.is_interactive() {
+    if has_failed_or_was_interrupted || args.rm || args.runs_through_exec() {
         delete_workload(client, name, out).await;
     }
 
@@ -294,7 +294,7 @@ async fn attach(
         return Ok(ExitCode::from(EXIT_CANNOT_START));
     }
 
-    if args.is_interactive() {
+    if args.runs_through_exec() {
         exec_command(args, task, client, out).await
     } else {
         follow_logs(&task, client, out).await
@@ -387,7 +387,7 @@ async fn delete_workload(client: &Client, name: &str, out: &mut Printer) {
 
 /// Translates the flags into the spec of a workload with one container.
 fn workload_spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
-    let only_sleeps = args.is_interactive();
+    let only_sleeps = args.runs_through_exec();
     let template = wire::Template {
         containers: vec![container_spec(args)?],
         restart: Some(args.restart),
@@ -415,7 +415,7 @@ fn workload_spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
 fn container_spec(args: &Args) -> anyhow::Result<wire::Container> {
     // With `-i` or `-t` and without `-d`, the user's command runs through `exec` instead, which
     // also gets stdin and the TTY.
-    let (command, arguments) = if args.is_interactive() {
+    let (command, arguments) = if args.runs_through_exec() {
         (IDLE_COMMAND.map(String::from).to_vec(), Vec::new())
     } else {
         (args.entrypoint.iter().cloned().collect(), args.command.clone())

@@ -50,7 +50,7 @@ pub(crate) async fn build(
     build: &BuildOptions,
     out: &mut Printer,
 ) -> anyhow::Result<Image> {
-    check_linux(&build.name)?;
+    require_linux_host(&build.name)?;
     let dockerfile = build.find_dockerfile()?;
     let bases = export_base_images(client, &dockerfile, out).await?;
 
@@ -109,7 +109,7 @@ pub(crate) async fn import_local(
     name: &str,
     out: &Printer,
 ) -> anyhow::Result<Image> {
-    check_linux(name)?;
+    require_linux_host(name)?;
 
     let mut failures = String::new();
     for program in ["buildah", "podman", "docker"] {
@@ -127,7 +127,7 @@ pub(crate) async fn import_local(
 }
 
 /// Fails on other systems, which have neither buildah nor the `/proc` of [`AnonymousFile`].
-fn check_linux(image: &str) -> anyhow::Result<()> {
+fn require_linux_host(image: &str) -> anyhow::Result<()> {
     ensure!(
         cfg!(target_os = "linux"),
         "only on Linux can clusterctl build or read a local image; use Docker or podman:\n  \

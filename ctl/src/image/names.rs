@@ -39,7 +39,7 @@ fn in_entries(entries: tar::Entries<'_, impl Read>) -> io::Result<Vec<String>> {
             entry.path()?.to_string_lossy().trim_start_matches("./"),
             "manifest.json" | "index.json"
         ) {
-            names.extend(in_document(&serde_json::from_reader(entry.take(MAX_INDEX_BYTES))?));
+            names.extend(names_in_document(&serde_json::from_reader(entry.take(MAX_INDEX_BYTES))?));
         }
     }
     Ok(names)
@@ -47,7 +47,7 @@ fn in_entries(entries: tar::Entries<'_, impl Read>) -> io::Result<Vec<String>> {
 
 /// Returns the image names in Docker's `manifest.json`, which is an array, or in OCI's
 /// `index.json`, which is an object. Only one of the two loops finds anything.
-fn in_document(document: &Value) -> Vec<String> {
+fn names_in_document(document: &Value) -> Vec<String> {
     let mut names = Vec::new();
 
     // Docker's `manifest.json`.

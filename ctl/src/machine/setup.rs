@@ -138,7 +138,8 @@ impl<'a> Setup<'a> {
         check_encryption(&config)
             .await
             .context("this cluster encrypts its overlay; boot another kernel, and join again")?;
-        let has_started = self.ensure_running(&AGENT, self.machine.node.as_ref(), &config).await?;
+        let has_started =
+            self.configure_and_start(&AGENT, self.machine.node.as_ref(), &config).await?;
 
         if let Some(scheduler_setup) = &response.scheduler {
             self.join_as_scheduler(token, &key, scheduler_setup).await?;
@@ -283,7 +284,7 @@ impl<'a> Setup<'a> {
 
     /// Runs the scheduler with `config`, and returns its address once it accepts connections.
     async fn ensure_scheduler_listens(&self, config: &Table) -> Result<SocketAddr> {
-        self.ensure_running(&SCHEDULER, self.machine.scheduler.as_ref(), config).await?;
+        self.configure_and_start(&SCHEDULER, self.machine.scheduler.as_ref(), config).await?;
         let address = advertised(config).context("the scheduler has no address")?;
         self.wait_for_service(&SCHEDULER, "start", || {
             std::net::TcpStream::connect_timeout(&address, POLL_INTERVAL).is_ok()
@@ -336,7 +337,7 @@ impl<'a> Setup<'a> {
 
     /// Writes a service's configuration, and restarts the service if that matters. Returns whether
     /// it has started or restarted the service.
-    async fn ensure_running(
+    async fn configure_and_start(
         &self,
         service: &Service,
         old: Option<&Table>,

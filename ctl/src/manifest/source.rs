@@ -33,7 +33,8 @@ pub(super) fn display_name(name: &str) -> &str {
     if name == STDIN { "stdin" } else { name }
 }
 
-/// Expands a `-f` argument to file paths, in alphabetical order.
+/// Expands a `-f` argument to file paths. A directory stands for its Compose file and override
+/// file, or else for its manifests in alphabetical order.
 fn paths(name: &str) -> Result<Vec<PathBuf>, ManifestProblem> {
     let path = Path::new(name);
     if name == STDIN || !path.is_dir() {

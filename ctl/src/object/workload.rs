@@ -73,7 +73,7 @@ impl ApiObject for wire::Workload {
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
         if !status.runs.is_empty() {
-            text.push_str(&section("Runs", &runs(self, now_ms)));
+            text.push_str(&section("Runs", &runs_table(self, now_ms)));
         }
         if let Some(spec) = &self.spec {
             text.push_str(&section("Spec", &message_yaml(spec)?));
@@ -139,7 +139,7 @@ fn run_state(run: &wire::JobRun) -> &'static str {
 }
 
 /// Renders a table of a job's runs, followed by the last log lines of the failed ones.
-pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
+pub(crate) fn runs_table(workload: &wire::Workload, now_ms: u64) -> String {
     let runs = &status(workload).runs;
     let rows = runs.iter().map(|run| run_row(run, now_ms)).collect();
     let mut text = plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], rows);

@@ -153,7 +153,7 @@ impl UploadProgress {
 /// Displays the phases and progress of one or more migrations.
 pub(crate) struct MigrationDisplay {
     /// The multi-line progress display, or `None` if stderr isn't a terminal.
-    lines: Option<MultiProgress>,
+    terminal: Option<MultiProgress>,
     followed: BTreeMap<String, DisplayState>,
     /// Whether several migrations are displayed, so that each line must name its migration.
     is_multiple: bool,
@@ -173,8 +173,8 @@ impl MigrationDisplay {
     /// Creates an empty migration progress display. Set `is_multiple` if it will show more than one
     /// migration.
     pub(crate) fn new(out: &Printer, is_multiple: bool) -> MigrationDisplay {
-        let lines = out.is_live().then(MultiProgress::new);
-        MigrationDisplay { lines, followed: BTreeMap::new(), is_multiple }
+        let terminal = out.is_live().then(MultiProgress::new);
+        MigrationDisplay { terminal, followed: BTreeMap::new(), is_multiple }
     }
 
     /// Prints the phases that a migration has entered since the last call, and its progress. With
@@ -189,7 +189,7 @@ impl MigrationDisplay {
         };
 
         // Without a terminal, only record the activity, as what the command is waiting for.
-        if self.is_multiple && self.lines.is_none() {
+        if self.is_multiple && self.terminal.is_none() {
             if let Some(text) = current_activity(migration) {
                 out.awaited = format!("{prefix}{text}");
             }
@@ -198,7 +198,7 @@ impl MigrationDisplay {
 
         // On a terminal, each migration has a spinner.
         if state.spinner.is_none() {
-            state.spinner = self.lines.as_ref().map(Spinner::within);
+            state.spinner = self.terminal.as_ref().map(Spinner::within);
         }
 
         state.print_new_phases(out, migration, &prefix);

@@ -28,14 +28,14 @@ impl Scope<'_> {
     }
 
     /// Returns the header of the column that precedes all others, if there is one.
-    pub(crate) fn column(self) -> Option<&'static str> {
+    pub(crate) fn namespace_column(self) -> Option<&'static str> {
         (self == Scope::All).then_some("NAMESPACE")
     }
 
     /// Returns the cells that identify an object: its namespace, if that has a column, and its
     /// name.
     pub(crate) fn cells(self, name: &str) -> Vec<String> {
-        self.column()
+        self.namespace_column()
             .map(|_| namespace::of(name).to_owned())
             .into_iter()
             .chain([self.spell(name)])

@@ -7,7 +7,7 @@ use super::escape::printable;
 
 /// Sanitizes a table cell: line breaks would break the row, and other control characters could
 /// manipulate the terminal.
-fn flat(cell: impl AsRef<str>) -> String {
+fn sanitize_cell(cell: impl AsRef<str>) -> String {
     printable(&cell.as_ref().replace(['\n', '\r', '\t'], " "))
 }
 
@@ -19,7 +19,7 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
         table.set_header(heading.to_vec());
     }
 
-    table.add_rows(rows.iter().map(|row| row.iter().map(flat).collect::<Vec<_>>()));
+    table.add_rows(rows.iter().map(|row| row.iter().map(sanitize_cell).collect::<Vec<_>>()));
     table.discover_columns();
     for column in table.column_iter_mut() {
         column.set_padding((0, 3));
@@ -66,7 +66,7 @@ pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     let width = |i| widths.get(i).copied().unwrap_or_default();
     let cells = cells
         .iter()
-        .map(flat)
+        .map(sanitize_cell)
         .enumerate()
         .map(|(i, cell)| format!("{cell:<width$}   ", width = width(i)));
     cells.collect::<String>().trim_end().to_owned()

@@ -62,7 +62,7 @@ pub(crate) enum ReportFormat {
     Json,
 }
 
-pub(crate) fn containers(channel: Channel) -> ContainerServiceClient<Channel> {
+pub(crate) fn container_client(channel: Channel) -> ContainerServiceClient<Channel> {
     ContainerServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 

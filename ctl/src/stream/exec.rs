@@ -12,7 +12,7 @@ use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart, TerminalSize};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::container::{containers, open_streams};
+use super::container::{container_client, open_streams};
 use crate::output::Printer;
 use crate::terminal::{self, RawMode};
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(
     }
 
     let ExecStart { tty, stdin, .. } = start;
-    let call = async |channel, requests| containers(channel).exec(requests).await;
+    let call = async |channel, requests| container_client(channel).exec(requests).await;
     let (requests, output) =
         open_streams(client, ExecRequest { message: Some(Input::Start(start)) }, call).await?;
 

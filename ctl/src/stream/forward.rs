@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use super::container::{containers, open_streams};
+use super::container::{container_client, open_streams};
 
 /// Maximum number of data bytes per gRPC message.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -41,7 +41,7 @@ impl Tunnel {
     pub(crate) async fn open(client: &Client, to: &str, port: u16) -> anyhow::Result<Tunnel> {
         let start = ForwardStart { to: to.to_owned(), port: port.into() };
         let call = async |channel, requests| {
-            let mut responses = containers(channel).forward(requests).await?;
+            let mut responses = container_client(channel).forward(requests).await?;
             // The first response confirms that the task accepted the connection.
             let _open = responses.get_mut().message().await?;
             Ok(responses)

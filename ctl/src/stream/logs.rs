@@ -16,7 +16,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use lines::LineAssembler;
 use tonic::Code;
 
-use super::container::containers;
+use super::container::container_client;
 use crate::output::text::rfc3339;
 use crate::output::{Printer, is_terminal};
 
@@ -175,7 +175,7 @@ impl<'a> LogPrinter<'a> {
             // the cluster is known to exist, so later attempts wait for it.
             let retry =
                 if is_first_attempt { RetryPolicy::FailFast } else { RetryPolicy::UntilTimeout };
-            let open = async |channel| containers(channel).logs(self.request.clone()).await;
+            let open = async |channel| container_client(channel).logs(self.request.clone()).await;
             match self.client.call_with(retry, Some(ATTEMPT_TIMEOUT), open).await {
                 Ok(stream) => {
                     if self.print_stream(stream).await? == StreamEnd::Complete {
@@ -258,7 +258,7 @@ pub(crate) async fn read(
     request: LogsRequest,
     each: &mut dyn FnMut(LogLine),
 ) -> Result<(), CallError> {
-    let open = async |channel| containers(channel).logs(request.clone()).await;
+    let open = async |channel| container_client(channel).logs(request.clone()).await;
     let mut stream = client.call(open).await?;
 
     let mut lines = LineAssembler::default();

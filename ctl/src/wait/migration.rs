@@ -77,8 +77,9 @@ pub(crate) async fn print_summaries(
     Ok(())
 }
 
-/// Shows progress until all migrations have finished and their source nodes have cleaned up.
-/// Returns their final states, in the order of `names`.
+/// Shows progress until all migrations have finished and their source nodes have cleaned up, or
+/// have made no progress at that for [`CLEANUP_TIMEOUT`]. Returns the migrations' last states, in
+/// the order of `names`.
 async fn watch_progress(
     client: &Client,
     names: &[&str],
@@ -157,6 +158,7 @@ async fn print_summary(
     }
 
     let Migration { task, source, target, .. } = migration;
+    // The wait ends in these phases only if the source has taken too long to clean up.
     let awaits_cleanup =
         matches!(migration.phase(), MigrationPhase::Resumed | MigrationPhase::Filled);
     if awaits_cleanup {

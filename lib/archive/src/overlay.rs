@@ -83,7 +83,8 @@ pub(crate) fn differences(
         // `image` is what the image has at this path, and `shown` is the part of the image that is
         // visible in this directory. They differ if the directory is opaque or has been renamed.
         // The directory then replaces the image's, and so do all directories below it.
-        let shown = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
+        let shown =
+            image_contents_shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
         let image = image.clone().unwrap_or_default();
         let replaces = parent.replaces || shown != image;
         visit(Difference { replaces, ..difference })?;
@@ -92,7 +93,8 @@ pub(crate) fn differences(
         if replaces {
             // Everything in a replacing directory is a difference, including the image's files
             // that a rename has brought here.
-            visit_renamed(path, &merged, &names(directory)?, visit)?;
+            let upper_names = names(directory)?;
+            visit_renamed_image_files(path, &merged, &upper_names, visit)?;
         }
 
         ancestors.push(merged);
@@ -102,7 +104,7 @@ pub(crate) fn differences(
 
 /// Resolves which of the container image's contents are visible in an overlayfs upper-layer
 /// directory, honoring opaque markers and redirects.
-fn shown_in(
+fn image_contents_shown_in(
     directory: &File,
     name: &OsStr,
     parent: &LowerEntry,
@@ -123,7 +125,7 @@ fn shown_in(
 /// Visits the container image's files inside a directory that the container renamed. They exist
 /// only in the lower layers, so a walk of the upper layer misses them. Skips the names in the
 /// sorted list `covered`, which the upper layer has.
-fn visit_renamed(
+fn visit_renamed_image_files(
     parent: &Path,
     merged: &MergedDir,
     covered: &[OsString],
@@ -142,7 +144,7 @@ fn visit_renamed(
 
         // The upper layer has nothing at this path, so it covers no names below it.
         let child = MergedDir { image: image.unwrap_or_default(), shown, replaces };
-        visit_renamed(&path, &child, &[], visit)?;
+        visit_renamed_image_files(&path, &child, &[], visit)?;
     }
 
     Ok(())

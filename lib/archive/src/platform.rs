@@ -1,9 +1,9 @@
 //! What differs between Linux and macOS, where `clusterctl cp` packs and unpacks the user's files.
 
 #[cfg(target_os = "linux")]
-pub(crate) use linux::{SEARCH_ONLY, is_procfs_or_sysfs, open_without_magic};
+pub(crate) use linux::{SEARCH_ONLY, is_procfs_or_sysfs, open_without_magic_links};
 #[cfg(not(target_os = "linux"))]
-pub(crate) use other::{SEARCH_ONLY, is_procfs_or_sysfs, open_without_magic};
+pub(crate) use other::{SEARCH_ONLY, is_procfs_or_sysfs, open_without_magic_links};
 
 #[cfg(target_os = "linux")]
 mod linux {
@@ -19,7 +19,7 @@ mod linux {
 
     /// Opens a path without following magic links such as `/proc/1/root`, which may lead into
     /// another container of the task.
-    pub(crate) fn open_without_magic(
+    pub(crate) fn open_without_magic_links(
         parent: BorrowedFd<'_>,
         path: &Path,
         flags: OFlags,
@@ -45,7 +45,7 @@ mod other {
 
     pub(crate) const SEARCH_ONLY: OFlags = OFlags::RDONLY;
 
-    pub(crate) fn open_without_magic(
+    pub(crate) fn open_without_magic_links(
         parent: BorrowedFd<'_>,
         path: &Path,
         flags: OFlags,

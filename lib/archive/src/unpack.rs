@@ -23,7 +23,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
 
-use crate::platform::{SEARCH_ONLY, open_without_magic};
+use crate::platform::{SEARCH_ONLY, open_without_magic_links};
 use crate::with_path;
 
 /// Where and how an archive is unpacked.
@@ -89,8 +89,10 @@ impl<'a> Unpacker<'a> {
         }
 
         let flags = SEARCH_ONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let open =
-            |dir: &Path| open_without_magic(rustix::fs::CWD, &Path::new(".").join(dir), flags);
+        // The parent of a bare file name is the empty path, which `.` makes valid.
+        let open = |dir: &Path| {
+            open_without_magic_links(rustix::fs::CWD, &Path::new(".").join(dir), flags)
+        };
         // An archive without a top-level name has only a directory's contents, so no entry would
         // create the destination.
         if to.name.is_empty() && !to.path.is_dir() {
@@ -145,7 +147,7 @@ impl<'a> Unpacker<'a> {
 
     /// Opens the parent directory of `path`, creating missing directories, and returns it with the
     /// file name.
-    fn parent(&self, path: &Path) -> io::Result<(File, OsString)> {
+    fn open_parent(&self, path: &Path) -> io::Result<(File, OsString)> {
         let mut names = path.iter();
         let last = names.next_back().ok_or(Errno::ISDIR)?;
         let mut directory = self.root.try_clone()?;
@@ -160,7 +162,7 @@ impl<'a> Unpacker<'a> {
             return Ok(());
         }
 
-        let (parent, name) = self.parent(&path)?;
+        let (parent, name) = self.open_parent(&path)?;
         let (_, is_new) = ensure_directory(&parent, &name, 0o700)?;
         if is_new {
             self.directories.push((path, header.clone()));
@@ -179,7 +181,7 @@ impl<'a> Unpacker<'a> {
             )));
         }
 
-        let (parent, name) = self.parent(path)?;
+        let (parent, name) = self.open_parent(path)?;
         let old = statat(&parent, &name, AtFlags::SYMLINK_NOFOLLOW)
             .map(|old| FileType::from_raw_mode(old.st_mode));
         if old.is_ok_and(|old| !matches!(old, FileType::RegularFile | FileType::Symlink)) {
@@ -209,7 +211,7 @@ impl<'a> Unpacker<'a> {
                 Ok(chownat(parent, &self.temporary, user, group, AtFlags::SYMLINK_NOFOLLOW)?)
             }
             EntryType::Link => {
-                let (directory, name) = self.parent(&self.destination_path(&target)?)?;
+                let (directory, name) = self.open_parent(&self.destination_path(&target)?)?;
                 Ok(linkat(directory, name, parent, &self.temporary, AtFlags::empty())?)
             }
             _regular => {
@@ -249,7 +251,7 @@ impl<'a> Unpacker<'a> {
     fn finish(self) -> io::Result<Vec<PathBuf>> {
         for (path, header) in self.directories.iter().rev() {
             let directory =
-                self.parent(path).and_then(|(parent, name)| open_directory(&parent, &name));
+                self.open_parent(path).and_then(|(parent, name)| open_directory(&parent, &name));
             directory
                 .and_then(|directory| self.set_metadata(&directory, header))
                 .map_err(with_path(path))?;

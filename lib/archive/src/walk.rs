@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, Dir, FileType, OFlags, Stat, fstat, readlinkat, statat};
 use rustix::io::Errno;
 
-use crate::platform::{is_procfs_or_sysfs, open_without_magic};
+use crate::platform::{is_procfs_or_sysfs, open_without_magic_links};
 use crate::with_path;
 
 /// Maximum directory nesting depth. Each level uses a file descriptor and stack space.
@@ -53,7 +53,7 @@ impl FileEntry {
     fn open_content(parent: BorrowedFd<'_>, name: &Path) -> Result<FileEntry, Errno> {
         let flags =
             OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let file = File::from(open_without_magic(parent, name, flags)?);
+        let file = File::from(open_without_magic_links(parent, name, flags)?);
         let stat = fstat(&file)?;
 
         let content = match FileType::from_raw_mode(stat.st_mode) {

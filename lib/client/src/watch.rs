@@ -41,7 +41,7 @@ pub struct Watch<'a, T> {
     stream: Option<Messages<T>>,
     /// Raft log index of the last completely received change, after which a broken watch resumes.
     /// Zero until the initial list has arrived.
-    after: u64,
+    last_index: u64,
     synced: bool,
 }
 
@@ -51,7 +51,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::call`] if no scheduler accepts the watch.
     pub async fn watch<T: Kind>(&self, selection: Selection) -> Result<Watch<'_, T>, CallError> {
-        let mut watch = Watch { client: self, selection, stream: None, after: 0, synced: false };
+        let mut watch =
+            Watch { client: self, selection, stream: None, last_index: 0, synced: false };
         watch.stream = Some(watch.connect(RetryPolicy::FailFast).await?);
         Ok(watch)
     }
@@ -96,16 +97,15 @@ impl<T: Kind> Watch<'_, T> {
             let Some(stream) = &mut self.stream else {
                 match self.connect(RetryPolicy::UntilTimeout).await {
                     Ok(stream) => self.stream = Some(stream),
-                    // This fails only if the refusal is final. Otherwise it pauses before the next
-                    // attempt, and clears `synced` if the log to resume from is gone.
-                    Err(CallError::Refused(status)) => self.handle_stream_error(*status).await?,
+                    // This also clears `synced` if the log to resume from is gone.
+                    Err(CallError::Refused(status)) => self.back_off_or_fail(*status).await?,
                     Err(error) => return Err(error),
                 }
 
                 // A watch that isn't synced can't resume: its initial list was incomplete, or the
                 // scheduler no longer has the log. All objects are sent again, from index zero.
                 if !self.synced {
-                    self.after = 0;
+                    self.last_index = 0;
                     return Ok(WatchEvent::Restarted);
                 }
 
@@ -119,7 +119,7 @@ impl<T: Kind> Watch<'_, T> {
                     }
                 }
                 Ok(None) => self.drop_stream_and_wait().await,
-                Err(status) => self.handle_stream_error(status).await?,
+                Err(status) => self.back_off_or_fail(status).await?,
             }
         }
     }
@@ -142,7 +142,7 @@ impl<T: Kind> Watch<'_, T> {
 
     fn receive(&mut self, (event, object, index): WatchMessage<T>) -> Option<WatchEvent<T>> {
         self.synced |= event == WatchEventType::Synced;
-        self.after = self.after.max(index);
+        self.last_index = self.last_index.max(index);
         match event {
             WatchEventType::Put => object.map(WatchEvent::Updated),
             WatchEventType::Deleted => object.map(WatchEvent::Removed),
@@ -157,7 +157,7 @@ impl<T: Kind> Watch<'_, T> {
     }
 
     /// Handles a stream error: waits before reconnecting, or fails if the error isn't retryable.
-    async fn handle_stream_error(&mut self, status: Status) -> Result<(), CallError> {
+    async fn back_off_or_fail(&mut self, status: Status) -> Result<(), CallError> {
         if status.code() == Code::OutOfRange {
             self.synced = false;
         } else if !Client::is_retryable(&status) {
@@ -168,7 +168,7 @@ impl<T: Kind> Watch<'_, T> {
     }
 
     async fn connect(&self, retry: RetryPolicy) -> Result<Messages<T>, CallError> {
-        let after_index = if self.synced { self.after } else { 0 };
+        let after_index = if self.synced { self.last_index } else { 0 };
         let open = |channel| T::watch(channel, self.selection.clone(), after_index);
         self.client.call_with(retry, Some(ATTEMPT_TIMEOUT), open).await
     }

@@ -175,7 +175,8 @@ fn manifest(
     for service in group.containers() {
         containers.push((service, convert_container(cx, group, service)));
 
-        // Any service's `pid` and labels apply to the whole workload.
+        // Any service's `pid` and labels apply to the whole workload. The only `pid` that is
+        // accepted is `service:NAME`, which shares the PID namespace.
         if let Some(pid) = service.node.find("pid") {
             spec.set("template.shareProcessNamespace", pid.with_plain(true));
         }

@@ -101,10 +101,12 @@ impl<'a> Scope<'a> {
 
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         if name == NAME_VARIABLE && self.project.is_some() {
-            return self.inputs.budget.variable(|| self.project.clone());
+            return self.inputs.budget.spend_on_variable(|| self.project.clone());
         }
 
         let from_files = || self.layers.iter().find_map(|layer| layer.get(name)).cloned();
-        self.inputs.budget.variable(|| self.inputs.source.variable(name).or_else(from_files))
+        self.inputs
+            .budget
+            .spend_on_variable(|| self.inputs.source.variable(name).or_else(from_files))
     }
 }

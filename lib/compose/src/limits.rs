@@ -54,11 +54,14 @@ impl Budget {
     /// Spends what a copy of a tree takes.
     pub(crate) fn spend_on(&self, node: &Node) -> Result {
         self.spend(0)?;
-        self.spend(size(node, &|node| VALUE_BYTES + node.location.field.len()))
+        self.spend(size_with_overhead(node, &|node| VALUE_BYTES + node.location.field.len()))
     }
 
     /// Charges a variable's value. Once the budget is used up, no variable is set.
-    pub(crate) fn variable(&self, look_up: impl FnOnce() -> Option<String>) -> Option<String> {
+    pub(crate) fn spend_on_variable(
+        &self,
+        look_up: impl FnOnce() -> Option<String>,
+    ) -> Option<String> {
         self.spend(0).ok()?;
         let value = look_up()?;
         self.spend(value.len()).ok()?;
@@ -111,7 +114,7 @@ pub(crate) fn check_services(root: &Node) -> Result {
     let mut bytes = 0;
     for (_, service) in services.entries()? {
         for value in COMPARED_KEYS.split_whitespace().filter_map(|key| service.find(key)) {
-            bytes += size(value, &|_| COMPARED_VALUE_BYTES);
+            bytes += size_with_overhead(value, &|_| COMPARED_VALUE_BYTES);
         }
     }
 
@@ -126,13 +129,13 @@ pub(crate) fn check_services(root: &Node) -> Result {
 }
 
 /// Returns the length of a tree's keys and texts, plus the `overhead` of each value.
-fn size(node: &Node, overhead: &dyn Fn(&Node) -> usize) -> usize {
+fn size_with_overhead(node: &Node, overhead: &dyn Fn(&Node) -> usize) -> usize {
     let content = match &node.value {
         Value::Missing | Value::Null => 0,
         Value::Text(text) | Value::Plain(text) => text.len(),
-        Value::List(items) => items.iter().map(|item| size(item, overhead)).sum(),
+        Value::List(items) => items.iter().map(|item| size_with_overhead(item, overhead)).sum(),
         Value::Map(entries) => {
-            entries.iter().map(|(key, value)| key.len() + size(value, overhead)).sum()
+            entries.iter().map(|(key, value)| key.len() + size_with_overhead(value, overhead)).sum()
         }
     };
     overhead(node) + content

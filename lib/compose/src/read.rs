@@ -75,7 +75,7 @@ pub(crate) fn project<'a>(
     }
 
     let include_depth = 0;
-    let root = Reader::new(inputs, &variables, report, include_depth).merged(&documents)?;
+    let root = Reader::new(inputs, &variables, report, include_depth).read_and_merge(&documents)?;
     check_services(&root)?;
     Ok(MergedProject {
         inputs,
@@ -130,7 +130,8 @@ fn dir_of(inputs: &Inputs<'_>, file: &Path) -> PathBuf {
 }
 
 fn parse(inputs: &Inputs<'_>, path: &Path, text: &str, dir: &Path) -> Result<Vec<Node>> {
-    let home = inputs.budget.variable(|| inputs.source.variable("HOME")).map(PathBuf::from);
+    let home =
+        inputs.budget.spend_on_variable(|| inputs.source.variable("HOME")).map(PathBuf::from);
     let file = ComposeFile { name: inputs.display(path), dir: dir.into(), home };
     yaml::documents(&Arc::new(file), text, inputs.budget)
 }
@@ -148,7 +149,7 @@ fn with_env_files<'a>(
     for path in files.iter().chain(&usual) {
         let file = inputs.location(path);
         let known = |name: &str| {
-            outer.get(name).or_else(|| inputs.budget.variable(|| all.get(name).cloned()))
+            outer.get(name).or_else(|| inputs.budget.spend_on_variable(|| all.get(name).cloned()))
         };
         let found = dotenv::parse(&file, &inputs.text(path, &file)?, &known, inputs.budget)?;
         all.extend(found);
@@ -163,7 +164,7 @@ struct Reader<'a> {
     variables: &'a Scope<'a>,
     report: &'a mut Diagnostics,
     /// Current nesting depth of Compose `include` entries.
-    includes: usize,
+    include_depth: usize,
     /// The files that services extend. Each is parsed once.
     extended: BTreeMap<PathBuf, Rc<Node>>,
 }
@@ -173,15 +174,15 @@ impl<'a> Reader<'a> {
         inputs: &'a Inputs<'a>,
         variables: &'a Scope<'a>,
         report: &'a mut Diagnostics,
-        includes: usize,
+        include_depth: usize,
     ) -> Reader<'a> {
-        Reader { inputs, variables, report, includes, extended: BTreeMap::new() }
+        Reader { inputs, variables, report, include_depth, extended: BTreeMap::new() }
     }
 
-    fn merged(&mut self, documents: &[Node]) -> Result<Node> {
+    fn read_and_merge(&mut self, documents: &[Node]) -> Result<Node> {
         let mut root = Node::default();
         for document in documents {
-            merge(&mut root, self.document(document)?);
+            merge(&mut root, self.read_document(document)?);
             merge::remove_reset(&mut root);
             check_shape(&root)?;
         }
@@ -190,7 +191,7 @@ impl<'a> Reader<'a> {
 
     /// Reads one Compose document: interpolates its variables, resolves its services, and merges it
     /// over the projects that it includes.
-    fn document(&mut self, written: &Node) -> Result<Node> {
+    fn read_document(&mut self, written: &Node) -> Result<Node> {
         // Top-level `x-` keys are extensions, which are ignored.
         let empty_mapping = written.with_keys(&[]);
         let mut content = empty_mapping.clone();
@@ -200,17 +201,18 @@ impl<'a> Reader<'a> {
 
         variables::interpolate(&mut content, self.variables, self.report);
 
-        // `service` does its own interpolation, so it starts from the service as written. A second
-        // interpolation would expand a `$` that the user has escaped.
+        // `resolve_service` does its own interpolation, so it starts from the service as written. A
+        // second interpolation would expand a `$` that the user has escaped.
         for (name, service) in written.entries_at("services")? {
             let extends_depth = 0;
-            *content.slot("services").slot(name) = self.service(written, service, extends_depth)?;
+            *content.slot("services").slot(name) =
+                self.resolve_service(written, service, extends_depth)?;
         }
 
         // The included projects come first, so that the document's own content overrides them.
         let mut root = empty_mapping;
         for entry in content.remove("include").unwrap_or_default().items()? {
-            let included = self.included(entry)?;
+            let included = self.read_included(entry)?;
             let conflicts = |(name, service): &&(String, Node)| {
                 root.find("services")
                     .and_then(|services| services.get(name))
@@ -234,7 +236,7 @@ impl<'a> Reader<'a> {
 
     /// Reads one service of a Compose document and resolves its `extends` chain. `depth` is the
     /// number of `extends` that have been followed so far.
-    fn service(&mut self, document: &Node, written: &Node, depth: usize) -> Result<Node> {
+    fn resolve_service(&mut self, document: &Node, written: &Node, depth: usize) -> Result<Node> {
         // A base service is copied for each service that extends it, so every copy counts against
         // the project's size budget.
         self.inputs.budget.spend_on(written)?;
@@ -267,7 +269,7 @@ impl<'a> Reader<'a> {
             return Err(extends.diagnostic(format!("service {name:?} not found{hint}")));
         };
 
-        let mut base = self.service(document, base, depth + 1)?;
+        let mut base = self.resolve_service(document, base, depth + 1)?;
         // The merged service is reported at the extending service's location.
         base.location = service.location.clone();
         merge(&mut base, service);
@@ -305,8 +307,8 @@ impl<'a> Reader<'a> {
 
     /// Reads the Compose project referenced by an `include` entry. An included project has its own
     /// directory and `.env`.
-    fn included(&mut self, entry: &Node) -> Result<Node> {
-        if self.includes == NESTING_DEPTH_MAX {
+    fn read_included(&mut self, entry: &Node) -> Result<Node> {
+        if self.include_depth == NESTING_DEPTH_MAX {
             return Err(entry.diagnostic("files include each other in a cycle"));
         }
 
@@ -325,7 +327,8 @@ impl<'a> Reader<'a> {
             documents.extend(parse(self.inputs, path, &text, &dir)?);
         }
 
-        Reader::new(self.inputs, &variables, self.report, self.includes + 1).merged(&documents)
+        Reader::new(self.inputs, &variables, self.report, self.include_depth + 1)
+            .read_and_merge(&documents)
     }
 }
 

@@ -180,7 +180,7 @@ impl LeaderDiscovery {
         let mut follower = None;
         let mut redirects = 0;
         loop {
-            let channel = self.channel(&scheduler)?;
+            let channel = self.cached_channel(&scheduler)?;
             let mut attached =
                 request_session(&scheduler, channel.clone(), &hello, attempt_timeout).await;
             // This node may be cut off from the leader while the follower isn't. So if the leader
@@ -190,7 +190,7 @@ impl LeaderDiscovery {
                 && let Some(follower) = follower
                 && let Ok(relay_address) = relay::open(follower).await
             {
-                let relayed = self.connect(&relay_address.to_string())?;
+                let relayed = self.new_channel(&relay_address.to_string())?;
                 attached = request_session(&scheduler, relayed, &hello, attempt_timeout).await;
             }
 
@@ -210,17 +210,17 @@ impl LeaderDiscovery {
         }
     }
 
-    fn channel(&mut self, address: &str) -> Result<Channel, ChannelError> {
+    fn cached_channel(&mut self, address: &str) -> Result<Channel, ChannelError> {
         if let Some(channel) = self.channels.get(address) {
             return Ok(channel.clone());
         }
 
-        let channel = self.connect(address)?;
+        let channel = self.new_channel(address)?;
         self.channels.insert(address.into(), channel.clone());
         Ok(channel)
     }
 
-    fn connect(&self, address: &str) -> Result<Channel, ChannelError> {
+    fn new_channel(&self, address: &str) -> Result<Channel, ChannelError> {
         self.credentials.channel_with(address, ExpectedPeer::AnyScheduler, self.settings)
     }
 

@@ -134,7 +134,7 @@ impl NodeNetwork {
     /// Fails if the kernel doesn't accept the frame, for example because the bridge is down or has
     /// been deleted.
     pub fn announce(&self, address: Ipv4Addr) -> Result<(), AnnounceError> {
-        let sent = self.sender.send(self.links.bridge, &announcement(address));
+        let sent = self.frame_sender.send(self.links.bridge, &announcement(address));
         sent.map_err(|cause| AnnounceError { address, cause })
     }
 }

@@ -51,7 +51,7 @@ pub enum BridgeStep {
 pub fn plan_bridge(
     want: &BridgeSpec,
     have: Option<&Link>,
-    addresses: &[Ipv4Net],
+    current_addresses: &[Ipv4Net],
 ) -> Vec<BridgeStep> {
     let mut steps = Vec::new();
     match (have, want.mac) {
@@ -64,9 +64,9 @@ pub fn plan_bridge(
         steps.push(BridgeStep::SetMtu(want.mtu));
     }
 
-    let unwanted = addresses.iter().filter(|address| !want.addresses.contains(address));
+    let unwanted = current_addresses.iter().filter(|address| !want.addresses.contains(address));
     steps.extend(unwanted.map(|&address| BridgeStep::DropAddress(address)));
-    let missing = want.addresses.iter().filter(|address| !addresses.contains(address));
+    let missing = want.addresses.iter().filter(|address| !current_addresses.contains(address));
     steps.extend(missing.map(|&address| BridgeStep::AddAddress(address)));
 
     match (have.is_some_and(|link| link.up), want.up) {
@@ -108,6 +108,7 @@ async fn apply_bridge_step(
     let link = netlink.get(name).await?;
     let change = by_index(link.index);
     match step {
+        // Handled above, because there is no link to look up yet.
         BridgeStep::Create => Ok(()),
         BridgeStep::SetMac(mac) => {
             netlink

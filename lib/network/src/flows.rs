@@ -94,7 +94,7 @@ impl NodeNetwork {
     /// # Errors
     /// Fails if the conntrack table can't be listed or an entry can't be deleted. Some handshakes
     /// may have been deleted by then.
-    pub fn flows(
+    pub fn list_flows_and_drop_handshakes(
         &self,
         task: Ipv4Addr,
         floating_ip: Option<Ipv4Addr>,

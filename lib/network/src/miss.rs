@@ -146,8 +146,8 @@ impl NodeNetwork {
     /// Returns `Send` if the kernel doesn't accept the frame. Its sender then has to retransmit.
     pub fn resolve_miss(&self, miss: &EndpointMiss) -> Result<(), MissError> {
         let sent = match ArpRequest::parse(&miss.frame) {
-            Some(request) => self.sender.send(self.links.bridge, &self.arp_reply(&request)),
-            None => self.sender.send(self.links.tunnel, &miss.frame),
+            Some(request) => self.frame_sender.send(self.links.bridge, &self.arp_reply(&request)),
+            None => self.frame_sender.send(self.links.tunnel, &miss.frame),
         };
         sent.map_err(|cause| MissError::Send { address: miss.address, cause })
     }
@@ -163,7 +163,7 @@ impl NodeNetwork {
             .map_err(|cause| MissError::Connections { pid, cause })?;
         for address in peers.into_iter().filter(|address| self.spec().overlay.contains(address)) {
             let sent = self
-                .sender
+                .frame_sender
                 .send(self.links.bridge, &ArpRequest::build(self.spec().overlay.addr(), address));
             sent.map_err(|cause| MissError::Send { address, cause })?;
         }

@@ -66,7 +66,7 @@ pub struct NodeNetwork {
     pub(crate) was_router: AtomicBool,
     /// Packet socket for sending Ethernet frames. Kept open because opening and closing one takes
     /// longer than a send.
-    pub(crate) sender: PacketSocket,
+    pub(crate) frame_sender: PacketSocket,
     /// Ends the forwarding of packets to a task that has just migrated away, if it migrates back.
     pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, CancellationToken>>,
     /// In-memory copy of the VXLAN tunnel's FDB: the node of each remote task address. Locked while
@@ -150,10 +150,18 @@ impl NodeNetwork {
         let is_other_bridge =
             |link: &Link| link.is_bridge && link.name != BRIDGE && link.name != VOID_BRIDGE;
         let has_other_bridges = netlink.list().await?.iter().any(is_other_bridge);
-        namespace.run(|| apply_node_sysctls(has_other_bridges)).map_err(LinkError::from)?;
+        let apply_sysctls = || {
+            apply_node_sysctls();
+            // Passing bridged frames through the IP rules costs time and isn't needed, but other
+            // bridges may rely on it.
+            if !has_other_bridges {
+                disable_bridge_netfilter();
+            }
+        };
+        namespace.run(apply_sysctls).map_err(LinkError::from)?;
 
-        let sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
-        let sender = sender.map_err(NodeNetworkError::Sender)?;
+        let frame_sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
+        let frame_sender = frame_sender.map_err(NodeNetworkError::Sender)?;
 
         let network = Self {
             netlink,
@@ -163,7 +171,7 @@ impl NodeNetwork {
             mtu: AtomicU32::new(largest_mtu),
             links,
             was_router: AtomicBool::default(),
-            sender,
+            frame_sender,
             relays: Mutex::default(),
             remote_endpoints: Mutex::default(),
             veth_changes: watch::Sender::default(),
@@ -205,18 +213,17 @@ impl NodeNetwork {
 
 /// Sets the sysctls of the node's network namespace. None is essential, so those that the kernel
 /// lacks are skipped.
-fn apply_node_sysctls(has_other_bridges: bool) {
+fn apply_node_sysctls() {
     enable_per_netns_tcp_hash();
     // Containers use only IPv4. Disabling IPv6 also makes the node ignore router advertisements
     // from them.
     set_sysctl(&format!("net/ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
+}
 
-    // Passing bridged frames through the IP rules costs time and isn't needed, but other bridges
-    // may rely on it.
-    if !has_other_bridges {
-        for rules in ["iptables", "ip6tables", "arptables"] {
-            set_sysctl(&format!("net/bridge/bridge-nf-call-{rules}"), "0");
-        }
+/// Stops passing bridged frames through the IP and ARP rules, on all bridges of the namespace.
+fn disable_bridge_netfilter() {
+    for rules in ["iptables", "ip6tables", "arptables"] {
+        set_sysctl(&format!("net/bridge/bridge-nf-call-{rules}"), "0");
     }
 }
 

@@ -181,7 +181,7 @@ impl NodeNetwork {
         // The task has migrated back, so its frames must not be steered to the tunnel.
         if migrated_back.is_cancelled() {
             relayed?;
-            return buffer.finish(released);
+            return buffer.close(released);
         }
 
         // Nobody reads the buffer port from now on, so steer the task's frames away from it even if
@@ -191,7 +191,7 @@ impl NodeNetwork {
         relayed?;
         resumed?;
 
-        buffer.release_more(tunnel, released)
+        buffer.release_rest_and_close(tunnel, released)
     }
 
     /// Makes a relay cancelable, and gives the tunnel a destination for its frames.
@@ -285,10 +285,10 @@ impl PacketBuffer {
     /// Sends all buffered Ethernet frames out of a network interface, oldest first. Stops buffering
     /// beforehand, because a fast sender could otherwise keep the buffer from ever draining.
     fn release(self, link: u32) -> Result<ReleaseStats, PacketBufferError> {
-        self.release_more(link, ReleaseStats::default())
+        self.release_rest_and_close(link, ReleaseStats::default())
     }
 
-    fn release_more(
+    fn release_rest_and_close(
         self,
         link: u32,
         released: ReleaseStats,
@@ -304,7 +304,7 @@ impl PacketBuffer {
     ) -> Result<ReleaseStats, PacketBufferError> {
         self.socket.stop_receiving().map_err(|cause| self.read_error(cause))?;
         while self.send_next(&send, &mut released)? {}
-        self.finish(released)
+        self.close(released)
     }
 
     /// Passes the oldest buffered Ethernet frame to `send`. Returns `false` if the buffer was
@@ -343,7 +343,7 @@ impl PacketBuffer {
         }
     }
 
-    fn finish(self, mut released: ReleaseStats) -> Result<ReleaseStats, PacketBufferError> {
+    fn close(self, mut released: ReleaseStats) -> Result<ReleaseStats, PacketBufferError> {
         released.lost += self.socket.dropped().map_err(|cause| self.read_error(cause))?;
         // Closing blocks for 6 to 20 ms, until no CPU can still be using the socket.
         drop_in_background(self.socket);

@@ -75,7 +75,7 @@ impl NodeNetwork {
                 }
 
                 // Dray's last chains record a probe in the set `probed` if no firewall drops it.
-                self.sender.send(self.links.buffer_peer, &self.probe_frame(destination))?;
+                self.frame_sender.send(self.links.buffer_peer, &self.probe_frame(destination))?;
                 let has_arrived =
                     || list_addresses("probed").map(|probed| probed.contains(&destination));
                 if has_arrived()? {

@@ -48,11 +48,13 @@ impl Form {
         let messages = stream::iter(first.map(Ok)).chain(responses.fuse()).boxed();
         let (content_type, body) = match self {
             Form::Json => {
-                let lines = messages.and_then(|message| future::ready(line(message)));
+                let lines = messages.and_then(|message| future::ready(json_line(message)));
                 (JSON, Body::from(lines.try_collect::<String>().await?))
             }
-            Form::Lines => (LINES, lines(messages)),
-            Form::Download => (if route.has_text() { TEXT } else { BYTES }, download(messages)),
+            Form::Lines => (LINES, lines_body(messages)),
+            Form::Download => {
+                (if route.has_text() { TEXT } else { BYTES }, download_body(messages))
+            }
         };
 
         // Containers write the content, so a browser must not take it for a page of this origin.
@@ -67,15 +69,15 @@ pub(crate) fn json(message: DynamicMessage) -> Result<String, Error> {
     serde_json::to_string(&Json::from(message)).map_err(Error::internal)
 }
 
-fn line(message: DynamicMessage) -> Result<String, Error> {
+fn json_line(message: DynamicMessage) -> Result<String, Error> {
     Ok(json(message)? + "\n")
 }
 
 /// Writes one line per message. An error is the last line.
-fn lines(responses: Responses) -> Body {
+fn lines_body(responses: Responses) -> Body {
     Body::from_stream(stream::try_unfold(Some(responses), |responses| async {
         let Some(mut responses) = responses else { return Ok::<_, std::convert::Infallible>(None) };
-        Ok(responses.next().await.map(|next| match next.and_then(line) {
+        Ok(responses.next().await.map(|next| match next.and_then(json_line) {
             Ok(line) => (line, Some(responses)),
             Err(error) => (error.into_json() + "\n", None),
         }))
@@ -84,7 +86,7 @@ fn lines(responses: Responses) -> Body {
 
 /// Writes the content of the messages. An error aborts the body, so that a part can't be taken for
 /// the whole.
-fn download(responses: Responses) -> Body {
+fn download_body(responses: Responses) -> Body {
     let content = |message| future::ok(route::content(&message).filter(|bytes| !bytes.is_empty()));
     Body::from_stream(responses.try_filter_map(content).or_else(|error| async {
         // hyper discards what it hasn't written when a body fails, and writes only when the body is

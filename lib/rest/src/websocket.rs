@@ -45,23 +45,26 @@ pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Erro
     let route = call.route;
     // The client's further messages. `None` ends the stream cleanly, while a dropped sender fails
     // it, so that a broken upload doesn't look complete.
-    let (sender, receiver) = mpsc::channel(1);
-    let rest = stream::try_unfold(receiver, |mut receiver| async {
+    let (request_sender, receiver) = mpsc::channel(1);
+    let later_requests = stream::try_unfold(receiver, |mut receiver| async {
         let next: Option<DynamicMessage> = receiver.recv().await.ok_or_else(broken_request)?;
         Ok(next.map(|message| (message, receiver)))
     });
-    let rest =
-        if route.call.is_client_streaming() { rest.boxed() } else { stream::empty().boxed() };
+    let later_requests = if route.call.is_client_streaming() {
+        later_requests.boxed()
+    } else {
+        stream::empty().boxed()
+    };
 
     // A client may pass its bearer token as a subprotocol. The server in front of this crate has
     // already seen it, so remove the header instead of passing the token on to the handler.
     call.head.headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
-    let responses = call.start(first, rest).await?;
+    let responses = call.start(first, later_requests).await?;
     let upgrade = upgrade
         .protocols([PROTOCOL])
         .max_message_size(MESSAGE_BYTES_MAX)
         .max_frame_size(MESSAGE_BYTES_MAX);
-    Ok(upgrade.on_upgrade(move |socket| relay(socket, route, sender, responses)))
+    Ok(upgrade.on_upgrade(move |socket| relay(socket, route, request_sender, responses)))
 }
 
 async fn relay(socket: WebSocket, route: &Route, sender: Sender, responses: Responses) {

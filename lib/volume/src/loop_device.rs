@@ -233,7 +233,7 @@ impl LoopDevice {
 }
 
 /// Returns a number that changes whenever a device is attached or detached.
-pub(crate) fn attachment(device: u64) -> Result<u64, VolumeIoError> {
+pub(crate) fn attachment_number(device: u64) -> Result<u64, VolumeIoError> {
     let path = PathBuf::from(format!("/sys/dev/block/{}:{}/diskseq", major(device), minor(device)));
     let text = fs::read_to_string(&path);
     text.and_then(|text| text.trim().parse().map_err(io::Error::other))

@@ -366,7 +366,7 @@ pub(crate) fn detached_ext4(
     image: &Path,
     options: &[(&str, Option<&str>)],
 ) -> Result<OwnedFd, MountError> {
-    match detached("ext4", Some(&device.path), options) {
+    match create_detached_mount("ext4", Some(&device.path), options) {
         Err(Errno::NODEV) => Err(MountError::NoExt4),
         Err(Errno::INVAL | Errno::UCLEAN | Errno::BADMSG) => {
             Err(MountError::Corrupt { image: image.to_owned() })
@@ -376,7 +376,7 @@ pub(crate) fn detached_ext4(
 }
 
 /// Creates a detached `nodev,nosuid` mount, which lasts as long as the returned descriptor is open.
-pub(crate) fn detached(
+pub(crate) fn create_detached_mount(
     kind: &str,
     source: Option<&Path>,
     options: &[(&str, Option<&str>)],

@@ -278,11 +278,20 @@ impl LocalReplica {
             return group.iter_mut().try_for_each(Self::finish_commit);
         }
 
-        // Commit in two phases. First point each replica to a commit record, a file that doesn't
-        // exist yet. Crash recovery keeps a replica's new snapshot only if that file exists, so
-        // creating the file commits all replicas at once.
+        Self::commit_in_two_phases(group, &pending_holes)
+    }
+
+    /// Commits the group's synced snapshots so that a crash leaves all of them or none.
+    ///
+    /// Each replica is first pointed to a commit record, a file that doesn't exist yet. Crash
+    /// recovery keeps a replica's new snapshot only if that file exists, so creating the file
+    /// commits all replicas at once.
+    fn commit_in_two_phases(
+        group: &mut [LocalReplica],
+        pending_holes: &[BlockSet],
+    ) -> Result<(), VolumeReplicaError> {
         let record = group[0].files.new_commit_record_path()?;
-        for (replica, holes) in group.iter().zip(&pending_holes) {
+        for (replica, holes) in group.iter().zip(pending_holes) {
             replica.files.prepare(holes, &record)?;
         }
         write_commit_record(&record)?;

@@ -29,7 +29,7 @@ use crate::error::{VolumeIoError, failed};
 use crate::extents::Extents;
 use crate::image_reader::{ImageReader, drop_page_cache, open};
 use crate::link::{FileStamp, LinkId, LinkState, ReplicaLink};
-use crate::loop_device::{LoopDevice, attachment};
+use crate::loop_device::{LoopDevice, attachment_number};
 use crate::mount::{MountError, VolumeFreezeGuard, open_volume, sync};
 use crate::stream::{RecordWriter, StreamRecord};
 use crate::tracker::{Activity, TRACE_BUFFER_KIB, TrackError, TrackingGap, WriteTracker};
@@ -76,12 +76,13 @@ pub struct BlockSender {
     image: File,
     /// Device number of the tracked loop device.
     device_number: u64,
-    /// Between two attachments, `e2fsck` may write to the image unseen.
-    attachment: u64,
+    /// Changes when the loop device is attached anew. Between two attachments, `e2fsck` may write
+    /// to the image unseen.
+    attachment_number: u64,
     tracker: WriteTracker,
     on_gap: GapHandler,
     /// The loop device's I/O counters when its written blocks were last collected.
-    collected_at: Sectors,
+    sectors_at_collection: Sectors,
     sent: SentChecksums,
     /// Blocks that are missing or outdated in the receiver's copy of the volume.
     dirty: BlockSet,
@@ -154,10 +155,10 @@ impl BlockSender {
             dir: dir.to_owned(),
             image,
             device_number,
-            attachment: attachment(device_number)?,
+            attachment_number: attachment_number(device_number)?,
             tracker,
             on_gap: GapHandler(Box::new(|_gap| {})),
-            collected_at: Sectors::default(),
+            sectors_at_collection: Sectors::default(),
             sent: SentChecksums::default(),
             dirty: BlockSet::full(size_bytes),
             unconfirmed: BlockSet::default(),
@@ -210,10 +211,10 @@ impl BlockSender {
         // Any early return leaves the sender unusable.
         self.poisoned = true;
         let path = self.path.clone();
-        let (id, baseline) = BaselineReader::start(baseline, &path)?;
+        let (link_id, baseline) = BaselineReader::start(baseline, &path)?;
 
         if let Some(link) = self.link
-            && link.id == id
+            && link.id == link_id
         {
             // The link still holds. Besides the blocks that are already dirty, resend those that
             // have changed on the replica, and those that were sent but that it may have undone.
@@ -230,7 +231,7 @@ impl BlockSender {
                 baseline.compare(&self.image, size_bytes, |record| self.sent.update(record))?;
             self.unconfirmed = BlockSet::default();
 
-            self.link = Some(Link { id, size_bytes, is_inherited: false });
+            self.link = Some(Link { id: link_id, size_bytes, is_inherited: false });
         }
 
         // The replica may have anything in the dirty blocks, so the checksums of what was sent no
@@ -332,7 +333,7 @@ impl BlockSender {
     /// Returns `Track` if the loop device's I/O counters can't be read.
     pub fn is_unchanged(&self) -> Result<bool, SendError> {
         let now = self.tracker.counters()?;
-        Ok(now.is_idle && now.sectors == self.collected_at)
+        Ok(now.is_idle && now.sectors == self.sectors_at_collection)
     }
 
     /// For fault injection: forgets the volume writes that haven't been sent yet, in a way that the
@@ -374,7 +375,9 @@ impl BlockSender {
         let is_final = activity == Activity::Frozen;
         // Check that nothing was written during a final round. Any process can thaw the file
         // system, and the copy would then be torn.
-        if is_final && self.tracker.counters()?.sectors.written != self.collected_at.written {
+        if is_final
+            && self.tracker.counters()?.sectors.written != self.sectors_at_collection.written
+        {
             return Err(SendError::Modified { image: self.path.clone() });
         }
 
@@ -419,7 +422,7 @@ impl BlockSender {
 
         let changes = self.tracker.take(activity)?;
         self.dirty.merge(&changes.blocks);
-        self.collected_at = changes.counters;
+        self.sectors_at_collection = changes.counters;
 
         // Read the size last: if the image has grown since, writes to the new part are reported
         // later.
@@ -427,7 +430,8 @@ impl BlockSender {
     }
 
     fn tracks(&self, device: u64) -> bool {
-        device == self.device_number && attachment(device).is_ok_and(|now| now == self.attachment)
+        device == self.device_number
+            && attachment_number(device).is_ok_and(|now| now == self.attachment_number)
     }
 
     fn size_bytes(&self) -> Result<u64, VolumeIoError> {

@@ -112,7 +112,7 @@ impl BlockReceiver {
             undo.flush(&mut self.image)?;
         }
 
-        self.sync_precopy_round()?;
+        self.sync_unless_final_round()?;
         self.rounds += 1;
         self.poisoned = false;
 
@@ -193,7 +193,7 @@ impl BlockReceiver {
 
     /// Syncs the received volume blocks to disk after every pre-copy round but the final one, so
     /// that little is left to sync while the container is frozen.
-    fn sync_precopy_round(&mut self) -> Result<(), VolumeIoError> {
+    fn sync_unless_final_round(&mut self) -> Result<(), VolumeIoError> {
         if self.complete {
             return Ok(());
         }

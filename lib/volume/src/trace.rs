@@ -23,7 +23,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::mount::detached;
+use crate::mount::create_detached_mount;
 
 const INSTANCE_PREFIX: &str = "dray-volume-";
 const EVENT: &str = "events/block/block_rq_complete";
@@ -67,8 +67,10 @@ struct Instance {
 /// # Errors
 /// Fails if tracefs can't be mounted or listed.
 pub fn remove_stale_traces() -> io::Result<()> {
-    let instances =
-        lock_instances(&detached("tracefs", None, &[])?, FlockOperation::LockExclusive)?;
+    let instances = lock_instances(
+        &create_detached_mount("tracefs", None, &[])?,
+        FlockOperation::LockExclusive,
+    )?;
     for entry in Dir::read_from(&instances)? {
         let entry = entry?;
         if entry.file_name().to_bytes().starts_with(INSTANCE_PREFIX.as_bytes()) {
@@ -97,7 +99,7 @@ impl BlockTrace {
     /// `buffer_kib` per CPU.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> io::Result<Self> {
         remove_stale_traces()?;
-        let tracefs = detached("tracefs", None, &[])?;
+        let tracefs = create_detached_mount("tracefs", None, &[])?;
         // Until the new instance has an open file, only this lock keeps another agent from removing
         // it as stale.
         let lock = lock_instances(&tracefs, FlockOperation::LockShared)?;

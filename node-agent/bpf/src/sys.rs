@@ -40,8 +40,9 @@ pub(crate) fn run(program: BorrowedFd<'_>, context: &mut [u64]) -> io::Result<()
     check(result).map(drop)
 }
 
-/// Starts an iterator over the thread `tid` or the process `pid`, of which the other is zero.
-/// Returns a file with the program's output.
+/// Starts a BPF iterator over one thread, `tid`, or over all threads of the process `pid`. The
+/// kernel takes only one of the two, so the other must be zero. Returns a file with the output of
+/// `program`.
 pub(crate) fn iterate_tasks(program: BorrowedFd<'_>, tid: u32, pid: u32) -> io::Result<File> {
     let mut scope = libbpf_sys::bpf_iter_link_info::default();
     scope.task.tid = tid;

@@ -25,8 +25,8 @@ pub struct ConnectionScaler {
     max: u32,
     /// Throughput before the latest connection was opened, in bytes per second.
     previous_rate: Option<u64>,
-    bytes: u64,
-    took: Duration,
+    sample_bytes: u64,
+    sample_duration: Duration,
 }
 
 impl ConnectionScaler {
@@ -39,23 +39,23 @@ impl ConnectionScaler {
             open: 1,
             max: if is_limited { 1 } else { most },
             previous_rate: None,
-            bytes: 0,
-            took: Duration::ZERO,
+            sample_bytes: 0,
+            sample_duration: Duration::ZERO,
         }
     }
 
     /// Records that all open connections together sent `bytes` in `took`. Returns whether to open
     /// another connection.
     pub fn record_sent(&mut self, bytes: u64, took: Duration) -> bool {
-        self.bytes = self.bytes.saturating_add(bytes);
-        self.took = self.took.saturating_add(took);
-        if self.open >= self.max || self.bytes < SAMPLE_BYTES {
+        self.sample_bytes = self.sample_bytes.saturating_add(bytes);
+        self.sample_duration = self.sample_duration.saturating_add(took);
+        if self.open >= self.max || self.sample_bytes < SAMPLE_BYTES {
             return false;
         }
 
-        let rate = rate(self.bytes, self.took);
-        self.bytes = 0;
-        self.took = Duration::ZERO;
+        let rate = rate(self.sample_bytes, self.sample_duration);
+        self.sample_bytes = 0;
+        self.sample_duration = Duration::ZERO;
 
         // If the last added connection didn't help enough, the link is full: stop adding for good.
         let has_sped_up = self

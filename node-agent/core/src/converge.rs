@@ -28,7 +28,7 @@ use estimate::Rates;
 pub use estimate::{FileMeasurement, FreezeEstimate, RoundMeasurement};
 pub use policy::PrecopyPolicy;
 
-use crate::rate::{bytes, time};
+use crate::rate::{bytes, transfer_time};
 
 /// Minimum freeze time that another pre-copy round must save to be worth running once the downtime
 /// budget is met.
@@ -111,7 +111,7 @@ pub struct PrecopyController {
     policy: PrecopyPolicy,
     rates: Rates,
     /// Time to send the remaining memory and files, as estimated after the previous pre-copy round.
-    previous_remaining: Option<Duration>,
+    previous_send_time: Option<Duration>,
     extra_rounds: u32,
     /// Whether the next scan finds all memory, which says nothing about the dirty rate.
     starts_over: bool,
@@ -119,7 +119,7 @@ pub struct PrecopyController {
     throttle_steps: usize,
     /// Time since pre-copy started at which the task's CPU quota was last reduced or, before the
     /// first reduction, at which the data left to send stopped shrinking.
-    stepped_at: Option<Duration>,
+    throttle_wait_since: Option<Duration>,
     progress: Option<Progress>,
     /// Whether throttling the task further has been found to cost its clients more than it saves.
     is_throttling_futile: bool,
@@ -142,11 +142,11 @@ impl PrecopyController {
         PrecopyController {
             policy,
             rates,
-            previous_remaining: None,
+            previous_send_time: None,
             extra_rounds: 0,
             starts_over: false,
             throttle_steps: 0,
-            stepped_at: None,
+            throttle_wait_since: None,
             progress: None,
             is_throttling_futile: false,
         }
@@ -159,7 +159,7 @@ impl PrecopyController {
 
     /// Estimated bandwidth capped by the rate limit, in bytes per second.
     pub fn effective_bandwidth(&self) -> u64 {
-        self.rates.limited(self.policy.limit)
+        self.rates.limited_bandwidth(self.policy.limit)
     }
 
     /// Whether data is copied while the task runs (pre-copy), as opposed to stop-and-copy.
@@ -192,7 +192,7 @@ impl PrecopyController {
 
     /// Expects all memory to be pending again, which is then no reason to throttle the task.
     pub fn start_over(&mut self) {
-        self.previous_remaining = None;
+        self.previous_send_time = None;
         self.extra_rounds = 0;
         self.starts_over = true;
     }
@@ -213,7 +213,7 @@ impl PrecopyController {
         if converged {
             self.progress = None;
         }
-        self.previous_remaining = Some(estimate.remaining());
+        self.previous_send_time = Some(estimate.send_time());
         let estimate = FreezeEstimate { throttle_permille: self.permille(), ..estimate };
         PrecopyDecision { action, converged, reason, estimate }
     }
@@ -236,7 +236,7 @@ impl PrecopyController {
     /// least a quarter of the budget and an eighth of the overhead. Throttling a task to save less
     /// than that isn't worth it.
     fn fits(&self, estimate: &FreezeEstimate) -> bool {
-        estimate.remaining() <= self.send_budget(estimate.fixed)
+        estimate.send_time() <= self.send_budget(estimate.fixed)
             || (self.is_throttling_futile && self.throttling_saves_too_little(estimate))
     }
 
@@ -246,7 +246,7 @@ impl PrecopyController {
         let budget = self.policy.budget;
         let gain_min =
             if estimate.fixed >= budget { estimate.fixed } else { budget.min(MIN_THROTTLE_GAIN) };
-        estimate.remaining() <= gain_min
+        estimate.send_time() <= gain_min
     }
 
     fn send_budget(&self, fixed: Duration) -> Duration {
@@ -255,7 +255,7 @@ impl PrecopyController {
     }
 
     fn is_single_round_done(&self) -> bool {
-        self.policy.single_round && self.previous_remaining.is_some()
+        self.policy.single_round && self.previous_send_time.is_some()
     }
 
     /// Chooses the next pre-copy action. `converged` says whether the task could be frozen now,
@@ -310,8 +310,9 @@ impl PrecopyController {
         estimate: &FreezeEstimate,
     ) -> ActionWithReason {
         let pending = measured.pending_bytes();
-        let round = time(pending, estimate.bandwidth);
-        let after = time(bytes(estimate.dirty_rate, round).min(pending), estimate.bandwidth);
+        let round = transfer_time(pending, estimate.bandwidth);
+        let after =
+            transfer_time(bytes(estimate.dirty_rate, round).min(pending), estimate.bandwidth);
         if round - after < MIN_ROUND_GAIN || self.extra_rounds >= MAX_EXTRA_ROUNDS {
             return (PrecopyAction::Freeze, "the remaining data fits the downtime budget".into());
         }
@@ -328,16 +329,16 @@ impl PrecopyController {
         estimate: &FreezeEstimate,
     ) -> ActionWithReason {
         let send = PrecopyAction::Send { pause: ROUND_PAUSE };
-        let Some(previous) = self.previous_remaining else {
+        let Some(previous) = self.previous_send_time else {
             return (send, "first pre-copy round".into());
         };
 
-        let remaining = estimate.remaining();
+        let send_time = estimate.send_time();
         // If even full throttling doesn't help, cancel now rather than slow the task down until the
         // timeout cancels the migration anyway.
         let is_fully_throttled = self.throttle_steps == THROTTLE_STEPS.len();
         if is_fully_throttled && self.cancels_on_timeout() {
-            let is_stuck = self.record_throttled_round(remaining, measured.elapsed);
+            let is_stuck = self.record_throttled_round(send_time, measured.elapsed);
             if is_stuck {
                 let reason = reason::stuck(self.policy.budget, measured, estimate);
                 return (PrecopyAction::Cancel, reason.into());
@@ -348,8 +349,8 @@ impl PrecopyController {
         // sending what remained after the previous round (`has_shrunk`), and the time in which the
         // task dirtied it (`keeps_up`). `dirtied_in` is zero if that time is unknown.
         let keeps_up =
-            measured.dirtied_in.is_zero() || remaining < measured.dirtied_in * SHRINK_PERCENT / 100;
-        let has_shrunk = remaining <= previous * SHRINK_PERCENT / 100;
+            measured.dirtied_in.is_zero() || send_time < measured.dirtied_in * SHRINK_PERCENT / 100;
+        let has_shrunk = send_time <= previous * SHRINK_PERCENT / 100;
         if has_shrunk && keeps_up {
             return (send, "the remaining data is shrinking".into());
         }
@@ -367,9 +368,9 @@ impl PrecopyController {
         // A recently written file is read again even if it hasn't changed since, so throttling
         // shows its effect on files only after a delay. If most of what remains is files, therefore
         // wait between throttling steps. The first wait starts with the first round that made no
-        // progress.
-        let waiting_since = self.stepped_at.unwrap_or(measured.elapsed);
-        self.stepped_at = Some(waiting_since);
+        // progress. There is no reason to wait for a step that wouldn't pay.
+        let waiting_since = self.throttle_wait_since.unwrap_or(measured.elapsed);
+        self.throttle_wait_since = Some(waiting_since);
 
         let is_mostly_files = estimate.is_mostly_files();
         let saves_too_little = self.throttling_saves_too_little(estimate);
@@ -395,7 +396,7 @@ impl PrecopyController {
         }
 
         self.throttle_steps += 1;
-        self.stepped_at = Some(measured.elapsed);
+        self.throttle_wait_since = Some(measured.elapsed);
         let reason = "the remaining data is not shrinking; throttling the task";
         (PrecopyAction::Throttle { permille }, reason.into())
     }

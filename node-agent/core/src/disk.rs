@@ -28,7 +28,7 @@ impl DiskLimits {
     }
 
     /// Returns the container to kill for filling the disk, with a user-facing reason.
-    pub fn offender<'l, C: Ord>(
+    pub fn container_to_evict<'l, C: Ord>(
         &self,
         before: &DiskUsage<C>,
         now: &'l DiskUsage<C>,
@@ -121,7 +121,7 @@ mod tests {
             written_bytes: [('a', a), ('b', b)].into(),
         };
         let killed = |before, now| {
-            rules.offender(&before, &now).iter().map(|(one, _)| *one).collect::<String>()
+            rules.container_to_evict(&before, &now).iter().map(|(one, _)| *one).collect::<String>()
         };
 
         assert_eq!(

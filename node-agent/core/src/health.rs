@@ -197,7 +197,7 @@ impl ProbeResults {
 
     /// Creates health probe results for an already running container with no recorded health.
     /// Assumes that its probes have succeeded.
-    pub fn resume(since_ms: u64) -> ProbeResults {
+    pub fn assume_healthy(since_ms: u64) -> ProbeResults {
         let count = ProbeState { succeeded: true, ..ProbeState::default() };
         ProbeResults { since_ms, ready: count.clone(), live: count, post_start: Some(Ok(())) }
     }

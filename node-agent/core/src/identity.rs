@@ -131,7 +131,7 @@ impl FileIdentity {
         devices: Option<Renumbering>,
     ) -> Result<Option<Renumbering>, IdentityRefusal> {
         self.admit_copy()?;
-        self.admit_with(self.sensitive_file.as_deref(), devices)
+        self.admit_for_sensitive_file(self.sensitive_file.as_deref(), devices)
     }
 
     /// Checks that the task would accept copies of its files, even with the same numbers.
@@ -149,7 +149,7 @@ impl FileIdentity {
     ///
     /// # Errors
     /// As for [`Self::admit`].
-    pub fn admit_with(
+    pub fn admit_for_sensitive_file(
         &self,
         sensitive_file: Option<&str>,
         devices: Option<Renumbering>,

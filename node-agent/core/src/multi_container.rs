@@ -105,8 +105,11 @@ pub fn completes(sidecar: &Container, exit: &Exit, was_stopped: bool) -> bool {
 }
 
 /// Decides whether a sidecar that has exited without being complete ([`completes`]) stays exited or
-/// restarts. Returns `None` if its exit terminates the task.
-pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedContainer> {
+/// restarts. Returns `None` if its exit terminates the task, or the template has no such sidecar.
+pub fn exit_record_if_task_continues(
+    template: &Template,
+    exited: &SidecarExit,
+) -> Option<ExitedContainer> {
     let policy = &template.restart;
     let sidecar = template
         .secondary_containers()
@@ -230,7 +233,7 @@ mod tests {
             return "is complete";
         }
 
-        match after_exit(template, exited) {
+        match exit_record_if_task_continues(template, exited) {
             Some(ExitedContainer { restart: Some(_), .. }) => "restarts",
             Some(ExitedContainer { is_complete: true, .. }) => "is complete",
             Some(ExitedContainer { .. }) => "is done",
@@ -317,7 +320,10 @@ mod tests {
     #[test]
     fn serving_or_failing_sidecar_makes_task_unready() {
         let check = |exited: SidecarExit, until_ms, ready| {
-            let backoff = after_exit(&template(&json!({})), &exited).unwrap().restart.unwrap();
+            let backoff = exit_record_if_task_continues(&template(&json!({})), &exited)
+                .unwrap()
+                .restart
+                .unwrap();
             assert_eq!(
                 (backoff.until_ms, backoff.health == HealthStatus::Ready),
                 (until_ms, ready),

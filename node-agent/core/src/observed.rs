@@ -68,7 +68,7 @@ pub struct Instance {
     pub exited: bool,
     /// Whether memory pages are still being copied into a restored container. The container runs,
     /// but can't be migrated yet.
-    pub filling: bool,
+    pub filling_memory: bool,
     /// The container's health according to its probes.
     pub health: HealthStatus,
     /// Per-container status, for a multi-container task.
@@ -189,7 +189,7 @@ impl Instance {
             cancelled: false,
             pause: PauseState::Off,
             exited: false,
-            filling: false,
+            filling_memory: false,
             health: HealthStatus::Ready,
             containers: Vec::new(),
             sidecar_needs: BTreeMap::new(),
@@ -305,7 +305,7 @@ impl ObservedState {
             // The container's lifecycle.
             InstanceEvent::Started => record_start(instance, now_ms),
             InstanceEvent::StartFailed { message } => {
-                instance.filling = false;
+                instance.filling_memory = false;
                 instance.consecutive_exits += 1;
                 mark_failed(instance, message, now_ms);
             }
@@ -378,8 +378,8 @@ impl ObservedState {
                 instance.merge_stats(&stats);
                 record_resume(instance, now_ms);
             }
-            InstanceEvent::Filling => instance.filling = true,
-            InstanceEvent::Filled => instance.filling = false,
+            InstanceEvent::Filling => instance.filling_memory = true,
+            InstanceEvent::Filled => instance.filling_memory = false,
         }
     }
 }
@@ -425,9 +425,6 @@ fn mark_running(instance: &mut Instance, now_ms: u64) {
 
 /// Records a container's exit and, depending on the stage, moves the instance to `Exited`. `stable`
 /// says whether the container ran long enough to reset the restart backoff.
-///
-/// A *worker* is an operation in progress on the instance, such as a start or a dump. It ends with
-/// an event of its own, which usually sets the next stage.
 fn record_exit(
     instance: &mut Instance,
     exit: Exit,
@@ -438,39 +435,10 @@ fn record_exit(
     instance.last_exit = Some(exit);
     instance.exited = true;
     // An exited container has no memory left to fill in.
-    instance.filling = false;
+    instance.filling_memory = false;
 
-    let changes_stage = match instance.stage {
-        // No later event would report the exit. For `Stopping`, it is the expected result.
-        InstanceStage::Running
-        | InstanceStage::Stopping
-        | InstanceStage::Frozen
-        | InstanceStage::Retained
-        | InstanceStage::Held => true,
-        // A worker is resuming the container. Its success won't enter `Running` now that `exited`
-        // is set, so the stage must change here.
-        InstanceStage::Thawing | InstanceStage::Releasing => true,
-        // A worker is busy with the instance, and its event sets the next stage.
-        InstanceStage::Starting
-        | InstanceStage::Copying
-        | InstanceStage::Freezing
-        | InstanceStage::Preparing
-        | InstanceStage::Restoring
-        | InstanceStage::Removing => false,
-        // The instance doesn't count as having a live container anyway.
-        InstanceStage::Exited
-        | InstanceStage::Failed
-        | InstanceStage::Waiting
-        | InstanceStage::Broken => false,
-        // The instance is left alone until its shim responds.
-        InstanceStage::Unresponsive => false,
-    };
-    // In these stages, the worker's event leads to `Exited`, but says nothing about the exit.
-    let is_in_transfer = matches!(
-        instance.stage,
-        InstanceStage::Copying | InstanceStage::Freezing | InstanceStage::Restoring
-    );
-    if !changes_stage && !is_in_transfer {
+    let effect = ExitEffect::in_stage(instance.stage);
+    if effect == ExitEffect::None {
         return;
     }
 
@@ -483,9 +451,52 @@ fn record_exit(
         }
     };
 
-    if changes_stage {
+    if effect == ExitEffect::EnterExited {
         instance.fail_migration_and_checkpoint("the container exited".into());
         instance.enter(InstanceStage::Exited, now_ms);
+    }
+}
+
+/// What a container's exit changes in its instance, besides being recorded as the last exit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExitEffect {
+    None,
+    /// The exit counts toward the restart backoff, and becomes the instance's message.
+    Count,
+    /// The exit is counted, and the instance enters `Exited` at once.
+    EnterExited,
+}
+
+impl ExitEffect {
+    /// A *worker* is an operation in progress on the instance, such as a start or a dump. It ends
+    /// with an event of its own, which usually sets the next stage.
+    fn in_stage(stage: InstanceStage) -> ExitEffect {
+        match stage {
+            // No later event would report the exit. For `Stopping`, it is the expected result.
+            InstanceStage::Running
+            | InstanceStage::Stopping
+            | InstanceStage::Frozen
+            | InstanceStage::Retained
+            | InstanceStage::Held => ExitEffect::EnterExited,
+            // A worker is resuming the container. Its success won't enter `Running` once `exited`
+            // is set, so the stage must change now.
+            InstanceStage::Thawing | InstanceStage::Releasing => ExitEffect::EnterExited,
+            // The worker's event leads to `Exited`, but says nothing about the exit.
+            InstanceStage::Copying | InstanceStage::Freezing | InstanceStage::Restoring => {
+                ExitEffect::Count
+            }
+            // A worker is busy with the instance, and its event sets the next stage.
+            InstanceStage::Starting | InstanceStage::Preparing | InstanceStage::Removing => {
+                ExitEffect::None
+            }
+            // The instance doesn't count as having a live container anyway.
+            InstanceStage::Exited
+            | InstanceStage::Failed
+            | InstanceStage::Waiting
+            | InstanceStage::Broken => ExitEffect::None,
+            // The instance is left alone until its shim responds.
+            InstanceStage::Unresponsive => ExitEffect::None,
+        }
     }
 }
 
@@ -510,7 +521,7 @@ pub fn probe_targets(assignment: &Assignment, observed: &ObservedState) -> BTree
     let is_owned = |id| assignment.task(id).is_some_and(|task| task.desired == DesiredState::Run);
     let runs = |instance: &Instance| {
         instance.stage == InstanceStage::Running
-            && !instance.filling
+            && !instance.filling_memory
             && instance.pause == PauseState::Off
             && !instance.sidecar_busy
     };

@@ -10,7 +10,7 @@ pub fn rate(bytes: u64, took: Duration) -> u64 {
 }
 
 /// Returns the time needed to transfer `bytes` at `rate` bytes per second.
-pub fn time(bytes: u64, rate: u64) -> Duration {
+pub fn transfer_time(bytes: u64, rate: u64) -> Duration {
     let us = u128::from(bytes) * 1_000_000 / u128::from(rate.max(1));
     Duration::from_micros(u64::try_from(us).unwrap_or(u64::MAX))
 }

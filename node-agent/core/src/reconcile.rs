@@ -54,7 +54,7 @@ pub enum InstanceAction {
     Release,
     /// Migration source: keep the container frozen, serve its remaining memory to the target node,
     /// and forward the packets that arrived in the meantime.
-    Retain,
+    RetainFrozen,
     /// Migration source: resume the frozen container.
     Thaw,
     /// Ask the worker that is operating on the task to cancel its operation.
@@ -206,8 +206,8 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
     }
 
     // This node doesn't own the instance, so only a migration can need it: as the frozen original
-    // on the source after the commit (`Retain`), or as the incoming instance on the target before
-    // the commit (`Hold`).
+    // on the source after the commit (`RetainFrozen`), or as the incoming instance on the target
+    // before the commit (`Hold`).
     if assignment.migrations.values().any(|migration| must_retain(migration, id)) {
         return Goal::Retain;
     }
@@ -369,9 +369,8 @@ fn reconcile_running(
     if instance.pause == PauseState::On {
         return if should_pause { Next::Settled } else { act(InstanceAction::Unpause) };
     }
-    // `filling` means that pages are still being copied into a restored container. A pause waits
-    // until that is done.
-    if should_pause && !instance.filling {
+    // A pause waits until all pages have been copied into a restored container.
+    if should_pause && !instance.filling_memory {
         return act(InstanceAction::Pause);
     }
 
@@ -381,7 +380,7 @@ fn reconcile_running(
     }
 
     // Dumps and sidecars wait until all memory from an earlier restore has been filled in.
-    if instance.filling {
+    if instance.filling_memory {
         return Next::Settled;
     }
 
@@ -514,7 +513,7 @@ fn hold(migration: &MigrationAssignment, instance: &Instance) -> Next {
 /// its post-copy memory.
 fn retain(instance: &Instance) -> Next {
     match instance.stage {
-        InstanceStage::Frozen => act(InstanceAction::Retain),
+        InstanceStage::Frozen => act(InstanceAction::RetainFrozen),
         // `Copying` and `Freezing` mean that the worker that sent the task hasn't ended yet. It is
         // about to, so it isn't canceled. An unresponsive shim may still have a frozen container.
         InstanceStage::Unresponsive

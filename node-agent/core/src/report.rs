@@ -91,26 +91,27 @@ fn is_expected(now: &TaskReport, before: Option<&TaskReport>) -> bool {
     *now == expected
 }
 
-/// Reports changes to the checkpoint files stored on the node at `here`. `stored` and `sent` map
-/// each checkpoint to its digest.
+/// Reports changes to the checkpoint files stored on the node at `here`. `stored` and
+/// `last_reported` map each checkpoint to its digest.
 ///
 /// A file is reported again if the assignment asks the node to keep it but doesn't list the node as
 /// a holder. That happens when the scheduler released the file and then wants it kept after all.
 pub fn checkpoint_file_reports(
     stored: &BTreeMap<CheckpointName, String>,
-    sent: &BTreeMap<CheckpointName, String>,
+    last_reported: &BTreeMap<CheckpointName, String>,
     assignment: &Assignment,
     here: SocketAddr,
 ) -> Vec<CheckpointReport> {
     let mut reports = Vec::new();
     for (name, digest) in stored {
-        if sent.get(name) != Some(digest) || is_unlisted_holder(assignment, here, name, digest) {
+        let is_news = last_reported.get(name) != Some(digest);
+        if is_news || is_unlisted_holder(assignment, here, name, digest) {
             let event = CheckpointEvent::Held { digest: digest.clone() };
             reports.push(CheckpointReport { checkpoint: name.clone(), event });
         }
     }
 
-    for name in sent.keys().filter(|name| !stored.contains_key(*name)) {
+    for name in last_reported.keys().filter(|name| !stored.contains_key(*name)) {
         let event = CheckpointEvent::Dropped;
         reports.push(CheckpointReport { checkpoint: name.clone(), event });
     }
@@ -243,7 +244,7 @@ fn transfer_phase(stage: InstanceStage) -> TransferPhase {
 }
 
 fn message(instance: &Instance) -> String {
-    if instance.stage == InstanceStage::Running && instance.filling {
+    if instance.stage == InstanceStage::Running && instance.filling_memory {
         return "running, but memory is still being filled in; the task can't migrate until that \
                 completes"
             .into();
@@ -402,7 +403,8 @@ fn committed_milestone(
         return Some(Milestone::Resumed);
     }
     let ended = ran || instance.stage == InstanceStage::Failed;
-    (ended && !instance.filling && migration.params.is_postcopy()).then_some(Milestone::Filled)
+    (ended && !instance.filling_memory && migration.params.is_postcopy())
+        .then_some(Milestone::Filled)
 }
 
 /// Whether a container in this lifecycle stage has run on this node. `Running` isn't the only such

@@ -92,7 +92,7 @@ async fn run_session(
                     Some(_) => continue,
                     None => return Ok(()),
                 }
-                if let Some(report) = reported.next(&assignment) {
+                if let Some(report) = reported.report_changes(&assignment) {
                     sender.send(AgentMessage::Report(report)).await?;
                 }
             }

@@ -22,7 +22,7 @@ pub(crate) struct Reported {
 impl Reported {
     /// Returns a simulated status report of what changed in `assignment`, if anything. Tasks start
     /// and stop instantly, container images are present immediately, and every migration fails.
-    pub(crate) fn next(&mut self, assignment: &Assignment) -> Option<Report> {
+    pub(crate) fn report_changes(&mut self, assignment: &Assignment) -> Option<Report> {
         let report = Report {
             tasks: self.tasks(assignment),
             images: self.images(assignment),

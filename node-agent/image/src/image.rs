@@ -106,31 +106,32 @@ impl ImageStore {
 }
 
 impl Image {
-    /// Assembles a container image from its manifest and config, which `read` fetches by digest.
+    /// Assembles a container image from its manifest and config, which `read_blob` fetches.
     pub(crate) fn read(
         digest: &Digest,
-        mut read: impl FnMut(&Digest) -> io::Result<Vec<u8>>,
+        mut read_blob: impl FnMut(&Digest) -> io::Result<Vec<u8>>,
     ) -> Result<Self, ImageError> {
         // `digest` names either the manifest itself or a multi-platform index that points to it.
-        let top_level_bytes = read_document("manifest", digest, &mut read)?;
+        let top_level_bytes = read_document("manifest", digest, &mut read_blob)?;
         let platform_manifest = parse::<ManifestOrIndex>("manifest", digest, &top_level_bytes)?
             .select_platform(&Platform::host())?;
         let manifest_bytes = match &platform_manifest {
-            Some(selected) => read_document("manifest", &selected.digest, &mut read)?,
+            Some(selected) => read_document("manifest", &selected.digest, &mut read_blob)?,
             None => top_level_bytes,
         };
         let manifest: ImageManifest = parse("manifest", digest, &manifest_bytes)?;
 
         let config_blob = parse_descriptor("manifest", digest, manifest.config())?;
-        let config_bytes = read_document("configuration", &config_blob.digest, &mut read)?;
-        let configuration: ImageConfiguration =
+        let config_bytes = read_document("configuration", &config_blob.digest, &mut read_blob)?;
+        let oci_config: ImageConfiguration =
             parse("configuration", &config_blob.digest, &config_bytes)?;
-        let config = ImageConfig::from_oci(&configuration)
+        let config = ImageConfig::from_oci(&oci_config)
             .map_err(|cause| ImageError::Config { digest: config_blob.digest.clone(), cause })?;
+        // The health check is a Docker extension, which `oci_config` lacks.
         let config = ImageConfig { healthcheck: Healthcheck::read(&config_bytes), ..config };
 
-        let layers = pair_layers(digest, &manifest, &config_blob.digest, &configuration)?;
-        let architecture = configuration.architecture().to_string();
+        let layers = pair_layers(digest, &manifest, &config_blob.digest, &oci_config)?;
+        let architecture = oci_config.architecture().to_string();
         Ok(Self {
             manifest: digest.clone(),
             platform_manifest,

@@ -244,7 +244,7 @@ impl PreparedRestore {
         // the restore.
         if self.spec.shares_files {
             manifest.locks.clear();
-            remove_shared_state(&self.spec)?;
+            remove_lock_and_fifo_images(&self.spec)?;
         }
 
         let added_restrictions = self.patch_and_validate_images(&manifest)?;
@@ -254,10 +254,7 @@ impl PreparedRestore {
         let (memfds, seals) =
             memfds::hand_over(&self.spec, criu_pid, std::mem::take(&mut self.memfds))?;
 
-        // Work around two bugs of CRIU: it may give a child its parent's mapping of another file
-        // offset, and it hangs on a zombie whose session leader is a zombie too.
-        separate_offsets(&self.spec.images)?;
-        dray_criu::zombies::leave_dead_sessions(&self.spec.images)?;
+        work_around_criu_bugs(&self.spec)?;
 
         // Build the request, and let CRIU run through its hooks.
         let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
@@ -290,13 +287,14 @@ impl PreparedRestore {
         &self,
         manifest: &DumpManifest,
     ) -> Result<BTreeSet<AddedRestriction>, RestoreError> {
-        // Make the images use the pre-copied deleted files, keep CRIU from restoring one deleted
-        // file as several, and give each executable an open file that the kernel accepts. These
-        // patches come before the validation, so that it checks their results too.
+        // Make the images use the pre-copied deleted files.
         deleted::hand_over(&self.spec, &self.memfds)?;
+        // Keep CRIU from restoring one deleted file as several.
         dray_criu::ghosts::merge_duplicates(&self.spec.images)?;
+        // Give each executable an open file that the kernel accepts.
         dray_criu::executables::separate_from_paths(&self.spec.images)?;
 
+        // The validation follows the patches above, so that it checks their results too.
         let added_restrictions = match &self.spec.security_context {
             Some(security) => validation::validate_images(&self.spec, security, manifest)?,
             None => BTreeSet::new(),
@@ -313,8 +311,17 @@ impl PreparedRestore {
     }
 }
 
+/// Patches the images to avoid two bugs of CRIU's restore.
+fn work_around_criu_bugs(spec: &RestoreSpec) -> Result<(), RestoreError> {
+    // CRIU may give a child its parent's mapping of another file offset.
+    separate_offsets(&spec.images)?;
+    // CRIU hangs on a zombie whose session leader is a zombie too.
+    dray_criu::zombies::leave_dead_sessions(&spec.images)?;
+    Ok(())
+}
+
 /// Keeps CRIU from waiting for the original's locks, and from filling its FIFOs a second time.
-fn remove_shared_state(spec: &RestoreSpec) -> Result<(), OsError> {
+fn remove_lock_and_fifo_images(spec: &RestoreSpec) -> Result<(), OsError> {
     for image in ["filelocks.img", "fifo-data.img"].map(|name| spec.images.join(name)) {
         if image.exists() {
             fs::remove_file(&image).path_context("remove", &image)?;

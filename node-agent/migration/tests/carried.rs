@@ -99,7 +99,7 @@ impl PreCopy {
         store.drop_pages(found.process, &found.dropped(stored)).expect("drop");
         let files = tracker.files(found.pid);
         let mut keep = |batch: PageBatch<'_>| {
-            tracker.record_sent(found.pid, batch);
+            tracker.record_sent_checksums(found.pid, batch);
             store.write(found.process, batch.address, batch.bytes)
         };
         let read = read_pages::<PageStoreError>(found.pid, &found.written, &files, &mut keep);

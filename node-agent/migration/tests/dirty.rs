@@ -67,7 +67,7 @@ impl Target {
 
         let files = tracker.files(found.pid);
         let mut keep = |batch: PageBatch<'_>| {
-            tracker.record_sent(found.pid, batch);
+            tracker.record_sent_checksums(found.pid, batch);
             for (at, page) in (batch.address..).step_by(4096).zip(batch.bytes.chunks_exact(4096)) {
                 pages.insert(at, page.to_vec());
                 self.sent += 1;

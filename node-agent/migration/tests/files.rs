@@ -203,7 +203,8 @@ fn rejects_oversized_extended_attributes() {
 
     let refused = TreeSender::open(&mounted.0).unwrap().send(std::io::sink(), TreeState::Live, &[]);
     assert!(
-        matches!(&refused, Err(TreeSendError::Attributes { path }) if path == Path::new("file")),
+        matches!(&refused, Err(TreeSendError::AttributesTooLarge { path })
+            if path == Path::new("file")),
         "{refused:?}"
     );
 }

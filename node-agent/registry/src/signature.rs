@@ -93,20 +93,20 @@ impl Repository {
     /// # Errors
     /// `Unsigned` if no signature is from a trusted key. Any other error means that the signatures
     /// couldn't be fetched, so the image isn't verified either.
-    pub async fn verify(
+    pub async fn verify_signed(
         &self,
         digests: &[Digest],
         keys: &TrustedKeys,
     ) -> Result<(), RegistryError> {
         let mut rejected_count = 0;
         for digest in digests {
-            for signature in self.signatures(digest).await? {
-                let content = self.document(&signature.digest).await?;
-                let approved = match signature_annotation(&signature) {
+            for blob in self.signatures(digest).await? {
+                let content = self.document(&blob.digest).await?;
+                let is_trusted = match signature_annotation(&blob) {
                     Some(signature) => keys.verify_simple_signing(digest, &content, signature),
                     None => keys.verify_bundle(digest, &content),
                 };
-                if approved {
+                if is_trusted {
                     return Ok(());
                 }
                 rejected_count += 1;

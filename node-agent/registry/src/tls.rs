@@ -19,18 +19,22 @@ use crate::error::RegistryError;
 pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryError> {
     let unusable =
         || RegistryError::Settings("the CA file contains no valid PEM certificate".into());
-    let own: Result<Vec<_>, _> =
+    let user_supplied: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(authorities_pem.as_bytes()).collect();
-    let own = own.map_err(|_| unusable())?;
+    let user_supplied = user_supplied.map_err(|_| unusable())?;
     let mut roots = RootCertStore::empty();
-    if roots.add_parsable_certificates(own.clone()).0 == 0 && !authorities_pem.is_empty() {
+    if roots.add_parsable_certificates(user_supplied.clone()).0 == 0 && !authorities_pem.is_empty()
+    {
         return Err(unusable());
     }
 
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let provider = rustls::crypto::ring::default_provider();
-    let trust =
-        RegistryCertVerifier { roots, own, algorithms: provider.signature_verification_algorithms };
+    let trust = RegistryCertVerifier {
+        roots,
+        user_supplied,
+        algorithms: provider.signature_verification_algorithms,
+    };
     let builder =
         ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| RegistryError::Settings(error.to_string()))?;
@@ -43,7 +47,7 @@ pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryErro
 #[derive(Debug)]
 struct RegistryCertVerifier {
     roots: RootCertStore,
-    own: Vec<CertificateDer<'static>>,
+    user_supplied: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -68,7 +72,7 @@ impl ServerCertVerifier for RegistryCertVerifier {
             // the user supplied exactly that certificate. An expired one has a different error, and
             // is still rejected.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
-                if self.own.contains(server) => {}
+                if self.user_supplied.contains(server) => {}
             verified => verified?,
         }
 

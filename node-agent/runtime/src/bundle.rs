@@ -143,7 +143,7 @@ impl ContainerRole {
     /// Returns the namespaces that a secondary container shares with the main container, or `None`
     /// for other roles.
     #[must_use]
-    pub fn shares(&self) -> Option<SharedNamespaces> {
+    pub fn shared_namespaces(&self) -> Option<SharedNamespaces> {
         match self {
             Self::Standalone | Self::Main => None,
             Self::Secondary { shares, .. } => Some(*shares),

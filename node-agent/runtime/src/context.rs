@@ -40,9 +40,11 @@ pub fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refus
         open_files: open_files.map_or(u64::MAX, PosixRlimit::hard),
         read_only_root: spec.root().as_ref().is_some_and(|root| root.readonly() == Some(true)),
         kernel_mounts: mounts.into_iter().filter_map(kernel_mount).collect(),
-        read_only_paths: existing_paths(linux.and_then(|linux| linux.readonly_paths().as_ref()))
-            .collect(),
-        masked_paths: existing_paths(linux.and_then(|linux| linux.masked_paths().as_ref()))
+        read_only_paths: paths_on_this_kernel(
+            linux.and_then(|linux| linux.readonly_paths().as_ref()),
+        )
+        .collect(),
+        masked_paths: paths_on_this_kernel(linux.and_then(|linux| linux.masked_paths().as_ref()))
             .collect(),
     })
 }
@@ -56,6 +58,6 @@ fn kernel_mount(plan: MountPlan) -> Option<(PathBuf, KernelMount)> {
 }
 
 /// Filters `/proc` and `/sys` paths to those that exist on this node's kernel.
-fn existing_paths(paths: Option<&Vec<String>>) -> impl Iterator<Item = PathBuf> {
+fn paths_on_this_kernel(paths: Option<&Vec<String>>) -> impl Iterator<Item = PathBuf> {
     paths.into_iter().flatten().map(PathBuf::from).filter(|path| path.exists())
 }

@@ -56,7 +56,9 @@ pub struct SetupGuard<'a>(&'a DeviceNumbers);
 
 /// The exclusive right to release numbers. When it ends, the reserved ones that are free are
 /// occupied.
-pub(crate) struct Chooser<'a>(MutexGuard<'a, Pool>);
+pub(crate) struct Chooser<'a> {
+    pool: MutexGuard<'a, Pool>,
+}
 
 impl DeviceNumbers {
     /// Keeps other mounts from taking `minors`, for as long as this process lives. Each free number
@@ -77,9 +79,9 @@ impl DeviceNumbers {
     /// Fails if the free numbers can't be occupied: with `EMFILE` at the limit of open files, or
     /// `EPERM` without `CAP_SYS_ADMIN`.
     pub fn find_taken(&self, minors: &[u32]) -> io::Result<Option<u32>> {
-        let mut chooser = Chooser(self.lock());
-        chooser.0.occupy(minors)?;
-        Ok(minors.iter().copied().find(|minor| !chooser.0.held.contains_key(minor)))
+        let mut chooser = Chooser { pool: self.lock() };
+        chooser.pool.occupy(minors)?;
+        Ok(minors.iter().copied().find(|minor| !chooser.pool.held.contains_key(minor)))
     }
 
     /// Call this before a container is created or restored.
@@ -99,7 +101,7 @@ impl DeviceNumbers {
     pub(crate) fn chooser(&self) -> Chooser<'_> {
         let is_busy = |pool: &mut Pool| pool.reserved.is_some() && pool.setups > 0;
         let waited = self.setup_ended.wait_timeout_while(self.lock(), SETUP_TIMEOUT, is_busy);
-        Chooser(waited.unwrap_or_else(PoisonError::into_inner).0)
+        Chooser { pool: waited.unwrap_or_else(PoisonError::into_inner).0 }
     }
 
     fn lock(&self) -> MutexGuard<'_, Pool> {
@@ -119,10 +121,10 @@ impl Chooser<'_> {
     ) -> Result<OwnedFd, E> {
         let Some(wanted) = minors.get(index) else { return create() };
 
-        self.0.occupy(minors).context("occupy device numbers")?;
+        self.pool.occupy(minors).context("occupy device numbers")?;
         // `occupy` has put a placeholder on every free number. So if `wanted` has none, another
         // file system has it.
-        if self.0.held.contains_key(wanted) {
+        if self.pool.held.contains_key(wanted) {
             // Each attempt closes the placeholder and creates the file system. The kernel may take
             // a moment to free the number, so occupy the free numbers again and retry.
             let deadline = Instant::now() + RELEASE_TIMEOUT;
@@ -134,7 +136,7 @@ impl Chooser<'_> {
                     break;
                 }
                 std::thread::sleep(RETRY_DELAY);
-                self.0.occupy(minors).context("occupy device numbers")?;
+                self.pool.occupy(minors).context("occupy device numbers")?;
             }
         }
 
@@ -149,7 +151,7 @@ impl Chooser<'_> {
         minor: u32,
         create: impl Fn() -> Result<OwnedFd, E>,
     ) -> Result<Option<OwnedFd>, E> {
-        let Some(placeholder) = self.0.held.remove(&minor) else { return Ok(None) };
+        let Some(placeholder) = self.pool.held.remove(&minor) else { return Ok(None) };
         drop(placeholder);
 
         let mount = create()?;
@@ -160,12 +162,12 @@ impl Chooser<'_> {
 
 impl Drop for Chooser<'_> {
     fn drop(&mut self) {
-        if self.0.reserved.is_some() {
+        if self.pool.reserved.is_some() {
             // After a failure, the next choice tries again.
-            let _occupied = self.0.occupy(&[]);
+            let _occupied = self.pool.occupy(&[]);
         } else {
-            self.0.held.clear();
-            self.0.below.clear();
+            self.pool.held.clear();
+            self.pool.below.clear();
         }
     }
 }

@@ -159,7 +159,10 @@ impl Handover {
     fn remove_stand_ins(&self) -> io::Result<()> {
         for filesystem in self.bundle.filesystems() {
             for entry in fs::read_dir(&filesystem.files)?.flatten() {
-                if entry.file_name().as_bytes().starts_with(MemfdOrigin::STAND_IN_PREFIX.as_bytes())
+                if entry
+                    .file_name()
+                    .as_bytes()
+                    .starts_with(MemfdOrigin::TEMPORARY_NAME_PREFIX.as_bytes())
                 {
                     // The container must be thawed even if it has put a directory there.
                     let path = filesystem.mount.join(entry.file_name());

@@ -72,9 +72,9 @@ struct Shim {
     peers: Vec<Channel>,
     subscribers: Vec<Channel>,
     /// Fires when the container's lease (its time-limited right to run) expires.
-    lease: Timer,
+    lease_timer: Timer,
     /// Fires when the persisted exit state is due to be synced to disk.
-    sync: Timer,
+    sync_timer: Timer,
     unsynced: bool,
     /// A pidfd of the container's init, until it is reaped.
     init: Option<OwnedFd>,
@@ -83,11 +83,11 @@ struct Shim {
     gate: Option<StartGate>,
     output: Option<ContainerIo>,
     /// A prepared restore that is waiting for its checkpoint data.
-    prepared: Option<PendingRestore>,
+    pending_restore: Option<PendingRestore>,
     /// Set if the container is restored on its original's own mounts.
     shared: Option<SharedFiles>,
     /// A pidfd of the process that a restore in progress depends on: CRIU, or a pre-restored init.
-    restoring: Option<OwnedFd>,
+    restorer_pidfd: Option<OwnedFd>,
     restore_verdict: RestoreVerdict,
     /// The state of post-copy paging, which loads a restored container's memory on demand.
     paging: Paging,
@@ -171,15 +171,15 @@ impl Shim {
             listener,
             peers: Vec::new(),
             subscribers: Vec::new(),
-            lease: Timer::new().context("create a timer")?,
-            sync: Timer::new().context("create a timer")?,
+            lease_timer: Timer::new().context("create a timer")?,
+            sync_timer: Timer::new().context("create a timer")?,
             unsynced: false,
             init: None,
             gate: None,
             output: None,
-            prepared: None,
+            pending_restore: None,
             shared: None,
-            restoring: None,
+            restorer_pidfd: None,
             restore_verdict: RestoreVerdict::Pending,
             paging: Paging::default(),
             shutting_down: false,
@@ -199,7 +199,7 @@ impl Shim {
             // A restore runs here, not in its request's handler, so that the agent gets its reply
             // first. The restore's hooks keep serving events.
             if self.state.phase == ContainerPhase::Restoring
-                && let Some(restore) = self.prepared.take()
+                && let Some(restore) = self.pending_restore.take()
             {
                 self.run_restore(restore);
             }
@@ -208,7 +208,7 @@ impl Shim {
         // Sync the container's state to disk before exiting. Skip that if a peer is waiting for the
         // shutdown, because that peer is about to delete the container.
         if self.shutdown_waiters.is_empty() {
-            self.sync_now();
+            self.sync_state_if_pending();
         }
 
         let reply = ShimReply::Done { state: Box::new(self.state) };
@@ -248,13 +248,13 @@ impl Shim {
             sources.push((PollEvent::SubscriberGone(index), subscriber.as_fd()));
         }
 
-        sources.push((PollEvent::SyncDue, self.sync.as_fd()));
-        sources.push((PollEvent::LeaseExpired, self.lease.as_fd()));
+        sources.push((PollEvent::SyncDue, self.sync_timer.as_fd()));
+        sources.push((PollEvent::LeaseExpired, self.lease_timer.as_fd()));
         sources.extend(self.init.iter().map(|init| (PollEvent::InitExit, init.as_fd())));
 
         // The pager is handled before init's exit, because it may report the cause of that exit.
         sources.extend(self.paging.descriptors().map(|fd| (PollEvent::Pager, fd)));
-        sources.extend(self.restoring.iter().map(|criu| (PollEvent::CriuExit, criu.as_fd())));
+        sources.extend(self.restorer_pidfd.iter().map(|criu| (PollEvent::CriuExit, criu.as_fd())));
         sources.extend(self.output.iter().map(|output| (PollEvent::Output, output.poll_fd())));
 
         let mut fds: Vec<_> =
@@ -274,7 +274,7 @@ impl Shim {
             PollEvent::Pager => self.on_pager(),
             PollEvent::InitExit => self.on_init_exit(),
             PollEvent::LeaseExpired => self.on_lease_expired(),
-            PollEvent::SyncDue => self.sync_now(),
+            PollEvent::SyncDue => self.sync_state_if_pending(),
             PollEvent::Peer(index) => {
                 let peer = self.peers.swap_remove(index);
                 self.on_request(peer);

@@ -25,8 +25,8 @@ struct SavedLimits {
     cpu: CpuQuota,
 }
 
-/// Restores the CPU limits alone, which needn't wait for CRIU to exit. [`restore_limits`] must
-/// follow, and reports any error.
+/// Restores the CPU limits alone, which needn't wait for CRIU to exit.
+/// [`restore_cpu_and_memory_limits`] must follow, and reports any error.
 pub(crate) fn restore_cpu_limits(machine: &Machine, members: &[InstanceContainer]) {
     for member in members {
         if let Ok(Some(SavedLimits { cpu, .. })) = read_json(&member.limits_file(machine))
@@ -39,9 +39,9 @@ pub(crate) fn restore_cpu_limits(machine: &Machine, members: &[InstanceContainer
 
 /// Restores the saved limits of a task's containers. Errors are only logged, because the
 /// task must resume regardless.
-pub(crate) fn restore_limits(machine: &Machine, id: &InstanceId) {
+pub(crate) fn restore_cpu_and_memory_limits(machine: &Machine, id: &InstanceId) {
     for member in active_containers(machine, id).into_iter().flatten() {
-        if let Err(error) = member.restore_limits(machine) {
+        if let Err(error) = member.restore_cpu_and_memory_limits(machine) {
             tracing::error!(
                 instance = %member,
                 "failed to restore the container's limits: {error:#}"
@@ -84,11 +84,11 @@ impl InstanceContainer {
         Ok(())
     }
 
-    pub(crate) fn forget_limits(&self, machine: &Machine) -> Result<()> {
+    pub(crate) fn forget_saved_limits(&self, machine: &Machine) -> Result<()> {
         remove_file(&self.limits_file(machine))
     }
 
-    fn restore_limits(&self, machine: &Machine) -> Result<()> {
+    fn restore_cpu_and_memory_limits(&self, machine: &Machine) -> Result<()> {
         let Some(SavedLimits { memory_bytes, cpu }) = read_json(&self.limits_file(machine))? else {
             return Ok(());
         };
@@ -101,7 +101,7 @@ impl InstanceContainer {
         }
         cpu_result?;
 
-        self.forget_limits(machine)
+        self.forget_saved_limits(machine)
     }
 
     fn limits_file(&self, machine: &Machine) -> PathBuf {

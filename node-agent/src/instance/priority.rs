@@ -51,7 +51,7 @@ impl FreezePriority {
     /// Gives the task instance CPU priority over the node's other containers. Blocks for a few
     /// cgroup writes per container on the node.
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, id: &InstanceId) -> FreezePriority {
-        update(machine, node, |freezing| freezing.push(id.clone()));
+        update_cpu_classes(machine, node, |freezing| freezing.push(id.clone()));
         FreezePriority(machine.clone(), node.clone(), id.clone())
     }
 }
@@ -63,7 +63,7 @@ impl Drop for FreezePriority {
         let id = self.2.clone();
         std::thread::spawn(move || {
             std::thread::sleep(PRIORITY_LINGER);
-            update(&machine, &node, |freezing| {
+            update_cpu_classes(&machine, &node, |freezing| {
                 drop(freezing.iter().position(|other| *other == id).map(|at| freezing.remove(at)))
             });
         });
@@ -72,7 +72,7 @@ impl Drop for FreezePriority {
 
 /// Resets CPU priorities left behind by an agent that exited during a freeze.
 pub(crate) fn reset_priorities(machine: &Machine, node: &NodeHandle) {
-    update(machine, node, |_| ());
+    update_cpu_classes(machine, node, |_| ());
 }
 
 /// A container's relative CPU weight. One CPU is 1024 shares, and the kernel's minimum is 2.
@@ -83,7 +83,11 @@ pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> u64 {
 
 /// Applies `change` to the list of instances that are being dumped or restored, and then gives
 /// every container on the node the CPU class that follows from it.
-fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<InstanceId>)) {
+fn update_cpu_classes(
+    machine: &Machine,
+    node: &NodeHandle,
+    change: impl FnOnce(&mut Vec<InstanceId>),
+) {
     let Priorities { freezing, idled_at } = &mut *PRIORITIES.lock();
     change(freezing);
     let must_yield = |id: &InstanceId| !freezing.is_empty() && !freezing.contains(id);

@@ -64,7 +64,10 @@ impl Machine {
 
 /// Reconnects to a container's shim. May never return: retries until the shim responds or is
 /// confirmed dead.
-pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<Adopted, OsError> {
+pub(crate) async fn reconnect_to_shim(
+    machine: &Machine,
+    id: &impl ContainerName,
+) -> Result<Adopted, OsError> {
     loop {
         let name = runtime_id(id);
         let found = machine.blocking(move |machine| Ok(machine.runtime.adopt(&name))).await;
@@ -80,7 +83,10 @@ pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<A
 }
 
 /// Returns a container's handle and state. Fails if its shim has exited.
-pub(crate) fn live(machine: &Machine, id: &impl ContainerName) -> Result<(Container, ShimState)> {
+pub(crate) fn live_container(
+    machine: &Machine,
+    id: &impl ContainerName,
+) -> Result<(Container, ShimState)> {
     match machine.adopt(id)? {
         Adopted::Live(container, state) => Ok((container, *state)),
         Adopted::Dead(_) => bail!("the container's shim has exited"),

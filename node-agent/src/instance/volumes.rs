@@ -372,7 +372,7 @@ fn grow_before_start(local: &LocalVolume, volume: &VolumeAssignment, minor: u32)
 
 /// Grows a running task's volumes to their assigned size. Returns the reason if a resize must wait
 /// for the task to restart.
-pub(crate) fn grow_in_use(
+pub(crate) fn grow_mounted_volumes(
     machine: &Machine,
     volumes: &[VolumeAssignment],
 ) -> Result<Option<String>> {

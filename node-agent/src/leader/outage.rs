@@ -29,7 +29,10 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }:
         // Ask each peer for how long it hasn't heard from a leader.
         let assignment = node.assignment();
         let answers = join_all(
-            assignment.peers.iter().map(|(name, peer)| rpc::ask_silence(&machine, name, peer)),
+            assignment
+                .peers
+                .iter()
+                .map(|(name, peer)| rpc::ask_leader_silence(&machine, name, peer)),
         )
         .await;
 

@@ -46,21 +46,23 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn run_sessions(agent: SessionContext, sources: ReportSources) {
     let machine = &agent.machine;
     let first_scheduler = 0;
+    let default_connection_settings = std::convert::identity;
     let mut discovery = LeaderDiscovery::new(
         machine.credentials.clone(),
         &machine.config.schedulers,
         first_scheduler,
-        |endpoint| endpoint,
+        default_connection_settings,
     );
 
     let mut logged_refusals = BTreeSet::new();
-    let mut sends_assignment = false;
+    let mut hello_includes_assignment = false;
     loop {
         discovery.set_schedulers(agent.node.schedulers(&machine.config.schedulers));
-        match open_session(&agent, &mut discovery, sources.clone(), sends_assignment).await {
+        match open_session(&agent, &mut discovery, sources.clone(), hello_includes_assignment).await
+        {
             Ok(session) => {
                 logged_refusals.clear();
-                sends_assignment = false;
+                hello_includes_assignment = false;
                 run_until_disconnected(session).await;
                 // A node whose disk has failed stays disconnected, so that its tasks fail over.
                 wait_for_healthy_disk(sources.failures.clone()).await;
@@ -71,9 +73,9 @@ pub(crate) async fn run_sessions(agent: SessionContext, sources: ReportSources) 
                 // hold, so once a hello is refused for its size, leave the assignment out again.
                 let refusal = error.downcast_ref::<DiscoveryError>();
                 if refusal.is_some_and(DiscoveryError::is_too_large) {
-                    sends_assignment = false;
+                    hello_includes_assignment = false;
                 } else if refusal.is_some_and(DiscoveryError::is_on_hold) {
-                    sends_assignment = true;
+                    hello_includes_assignment = true;
                 }
                 log_failure_to_connect(&error, &mut logged_refusals);
             }
@@ -114,20 +116,21 @@ fn log_failure_to_connect(error: &anyhow::Error, logged_refusals: &mut BTreeSet<
     }
 }
 
-/// Sends the node's hello to the leader, and starts a session. With `sends_assignment`, the hello
-/// includes the node's last assignment.
+/// Sends the node's hello to the leader, and starts a session. With `hello_includes_assignment`,
+/// the hello carries the node's last assignment.
 async fn open_session(
     agent: &SessionContext,
     discovery: &mut LeaderDiscovery,
     mut sources: ReportSources,
-    sends_assignment: bool,
+    hello_includes_assignment: bool,
 ) -> Result<Session> {
     // The hello lists the shared paths that are mounted now, and `Session::run` ends the session
     // when they change. Mark earlier changes as seen, so that they don't end this session.
     sources.shares.mark_unchanged();
     let info = agent.machine.current_info();
     let volumes = list_volumes(agent).await;
-    let assignment = if sends_assignment { Some(last_assignment(agent).await) } else { None };
+    let assignment =
+        if hello_includes_assignment { Some(last_assignment(agent).await) } else { None };
     let hello = Hello {
         seen: agent.node.assignment().position,
         volumes,
@@ -180,7 +183,7 @@ struct Session {
     outgoing: mpsc::Sender<AgentMessage>,
     incoming: Streaming<SchedulerMessage>,
     sources: ReportSources,
-    heartbeat: Duration,
+    heartbeat_interval: Duration,
     lease: Duration,
     assignment: Assignment,
     sent: Sent,
@@ -233,10 +236,10 @@ impl Session {
         }
 
         let place = NodeAddressing { cidr: welcome.cluster_cidr, overlay_ip: welcome.overlay_ip };
-        agent.contact.welcome(welcome.lease_ms);
+        agent.contact.record_welcome(welcome.lease_ms);
         agent.node.send(NodeMessage::Joined { place }).await;
         Ok(Session {
-            heartbeat: Duration::from_millis(welcome.heartbeat_ms.clamp(10, 60_000)),
+            heartbeat_interval: Duration::from_millis(welcome.heartbeat_ms.clamp(10, 60_000)),
             lease: Duration::from_millis(welcome.lease_ms),
             agent,
             outgoing,
@@ -252,7 +255,7 @@ impl Session {
     /// Handles the leader's messages, and sends heartbeats and reports. Returns `Ok` if the leader
     /// closes the stream, and an error if the session must end for any other reason.
     async fn run(&mut self) -> Result<()> {
-        let mut heartbeat_tick = interval(self.heartbeat);
+        let mut heartbeat_tick = interval(self.heartbeat_interval);
         let mut progress_tick = interval(PROGRESS_INTERVAL);
         progress_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut usage = self.sources.usage.subscribe();
@@ -280,7 +283,7 @@ impl Session {
                 value = changed(&mut self.sources.checkpoints) =>
                     self.report_checkpoints(value?).await?,
                 value = changed(&mut self.sources.discarded_volumes) =>
-                    self.report_volumes(value?).await?,
+                    self.report_discarded_volumes(value?).await?,
                 value = changed(&mut self.sources.replicated_volumes) =>
                     self.report_replicas(value?).await?,
                 value = changed(&mut self.sources.failures) => self.report_failures(value?).await?,
@@ -410,8 +413,9 @@ impl Session {
     }
 
     /// Sends a heartbeat to the leader. Fails if an earlier heartbeat has gone unacknowledged for a
-    /// third of the lease, so that the agent reconnects early: the leader may have been replaced,
-    /// and a migrating task stays frozen until the agent reaches the new one.
+    /// third of the lease (but at least two heartbeat intervals), so that the agent reconnects
+    /// early: the leader may have been replaced, and a migrating task stays frozen until the agent
+    /// reaches the new one.
     async fn send_heartbeat(&mut self) -> Result<()> {
         let now_ms = boot_ms();
         let oldest_wait_ms = self
@@ -419,7 +423,7 @@ impl Session {
             .values()
             .next()
             .map_or(0, |sent_ms| now_ms.saturating_sub(*sent_ms));
-        let wait_limit = (self.lease / 3).max(self.heartbeat * 2);
+        let wait_limit = (self.lease / 3).max(self.heartbeat_interval * 2);
         if Duration::from_millis(oldest_wait_ms) > wait_limit {
             bail!("scheduler has not acknowledged a heartbeat for {oldest_wait_ms} ms");
         }
@@ -461,7 +465,7 @@ impl Session {
         self.report(Report { failures: Some(messages), ..Report::default() }).await?;
 
         if now.contains_key(&NodeProbe::Disk) {
-            tokio::time::sleep(self.heartbeat).await;
+            tokio::time::sleep(self.heartbeat_interval).await;
             bail!("the node's disk has failed");
         }
         Ok(())
@@ -489,7 +493,7 @@ impl Session {
         self.report(Report { checkpoints, all_checkpoints, ..Report::default() }).await
     }
 
-    async fn report_volumes(&mut self, now: BTreeSet<VolumeDir>) -> Result<()> {
+    async fn report_discarded_volumes(&mut self, now: BTreeSet<VolumeDir>) -> Result<()> {
         let discarded_volumes = now.difference(&self.sent.discarded_volumes).cloned().collect();
         self.sent.discarded_volumes = now;
         self.report(Report { discarded_volumes, ..Report::default() }).await

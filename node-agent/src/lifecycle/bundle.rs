@@ -44,20 +44,20 @@ pub(super) async fn bundle(
     member: &InstanceContainer,
     task: &TaskAssignment,
     layers: Vec<PathBuf>,
-    contents: VolumeContents,
+    volume_contents: VolumeContents,
 ) -> Result<Bundle> {
     let id = &member.instance;
     let root_id = lifecycle.machine.root_id(task.ip)?;
-    let fetched = lifecycle.secrets.fetch(id, task, task.template.container()).await?;
+    let fetched_secrets = lifecycle.secrets.fetch(id, task, task.template.container()).await?;
 
     let inputs = BundleInputs {
         member: member.clone(),
         task: task.clone(),
         layers,
-        contents,
+        volume_contents,
         root_id,
         secrets: lifecycle.secrets.clone(),
-        fetched,
+        fetched_secrets,
     };
     lifecycle.run_tracked(id, move |machine| build_blocking(machine, inputs)).await
 }
@@ -67,52 +67,39 @@ struct BundleInputs {
     member: InstanceContainer,
     task: TaskAssignment,
     layers: Vec<PathBuf>,
-    contents: VolumeContents,
+    volume_contents: VolumeContents,
     /// The host ID of the container's root user.
     root_id: u32,
     secrets: Secrets,
-    fetched: FetchedSecrets,
+    fetched_secrets: FetchedSecrets,
 }
 
 /// Does the blocking part of [`bundle`]. Besides describing the container, this opens its volumes
 /// and provides its secrets.
 fn build_blocking(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
-    let BundleInputs { member, task, layers, contents, root_id, secrets, fetched } = inputs;
+    let BundleInputs { member, task, layers, volume_contents, root_id, secrets, fetched_secrets } =
+        inputs;
     let id = &member.instance;
     let container = task.template.container();
 
     let image = image_config(machine, task.image.as_ref())?;
-    // An image without a `USER` has an empty one.
-    let user = match &container.user {
-        Some(user) => Some(user.clone()),
-        None if image.user.is_empty() => None,
-        None => Some(image.user.clone()),
-    };
+    let user = effective_user(container, &image);
 
-    let mut mounts = open_volumes(machine, id, &task, contents)?;
+    let mut mounts = open_volumes(machine, id, &task, volume_contents)?;
     mounts.extend(host_directories(machine, container)?);
     // Mount secret and config files last, because they may be located inside the other mounts.
-    let provided_secrets = secrets.provide(&fetched)?;
+    let provided_secrets = secrets.provide(&fetched_secrets)?;
     mounts.extend(provided_secrets.mounts);
 
-    let node_memory_bytes = machine.about.capacity.memory_bytes;
-    let mut spec_overrides = SpecOverrides {
-        mounts,
-        limits: limits(container.resources, machine.cpu_limit_millis()),
-        oom_score_adj: Some(oom_score_adj(container.resources, node_memory_bytes)),
-        ..merge_with_image(container, &image, id)
-    };
-    super::cpu_baseline::add_switches(
-        &mut spec_overrides.env,
-        task.template.cpu_baseline.unwrap_or_default(),
-    );
+    let mut spec_overrides =
+        SpecOverrides { mounts, ..process_settings(machine, id, &task, &image) };
     let init_binary =
-        if container.init { Some(add_init(&mut spec_overrides, contents)?) } else { None };
+        if container.init { Some(add_init(&mut spec_overrides, volume_contents)?) } else { None };
 
     let image_files = ImageFiles::new(&layers);
     // Fill new volumes from the image. Skip that for volumes that other containers are using, or
     // that are still arriving from another node, because those must not be written to.
-    if contents == VolumeContents::Local {
+    if volume_contents == VolumeContents::Local {
         fill_volumes(machine, id, container, image_files)?;
     }
 
@@ -121,11 +108,7 @@ fn build_blocking(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     let spec = build_spec(&Default::default(), &spec_overrides)?;
     let idmap = Some(id_map(root_id, user.as_deref(), image_files)?);
 
-    // These files are written into the container's root before it starts.
-    let etc_files = etc_files(id, task.ip, machine.network()?.spec().resolver, container);
-    let mut files = resolve_seed_paths(etc_files, image_files);
-    // `/.dray-generation` has a random ID, by which applications detect a checkpoint restore.
-    files.push(first_generation()?);
+    let mut files = seed_files(machine, id, &task, image_files)?;
     files.extend(init_binary);
 
     let instance = runtime_id(&member);
@@ -155,6 +138,51 @@ fn build_blocking(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     })
 }
 
+/// Returns the user that a container runs as, if it or its image names one.
+fn effective_user(container: &Container, image: &ImageConfig) -> Option<String> {
+    match &container.user {
+        Some(user) => Some(user.clone()),
+        // An image without a `USER` has an empty one.
+        None if image.user.is_empty() => None,
+        None => Some(image.user.clone()),
+    }
+}
+
+/// Returns the command, environment and resource limits of `task`'s only container.
+fn process_settings(
+    machine: &Machine,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    image: &ImageConfig,
+) -> SpecOverrides {
+    let container = task.template.container();
+    let node_memory_bytes = machine.about.capacity.memory_bytes;
+    let mut settings = SpecOverrides {
+        limits: limits(container.resources, machine.cpu_limit_millis()),
+        oom_score_adj: Some(oom_score_adj(container.resources, node_memory_bytes)),
+        ..merge_with_image(container, image, id)
+    };
+
+    let cpu_baseline = task.template.cpu_baseline.unwrap_or_default();
+    super::cpu_baseline::add_env_switches(&mut settings.env, cpu_baseline);
+    settings
+}
+
+/// Returns the files that are written into every container's root before it starts.
+fn seed_files(
+    machine: &Machine,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    image_files: ImageFiles<'_>,
+) -> Result<Vec<SeedFile>> {
+    let resolver = machine.network()?.spec().resolver;
+    let etc_files = etc_files(id, task.ip, resolver, task.template.container());
+    let mut files = resolve_seed_paths(etc_files, image_files);
+    // `/.dray-generation` has a random ID, by which applications detect a checkpoint restore.
+    files.push(first_generation()?);
+    Ok(files)
+}
+
 /// Returns the fields of a container's records in the journal. Those without `DRAY_` are the ones
 /// that Docker sets.
 fn journal_fields(
@@ -175,9 +203,9 @@ fn journal_fields(
 
 /// Makes the container's command run under the init process tini. Returns the tini binary as a file
 /// to copy into the container.
-fn add_init(overrides: &mut SpecOverrides, contents: VolumeContents) -> Result<SeedFile> {
+fn add_init(overrides: &mut SpecOverrides, volume_contents: VolumeContents) -> Result<SeedFile> {
     ensure!(
-        contents != VolumeContents::Local || Path::new(HOST_INIT).exists(),
+        volume_contents != VolumeContents::Local || Path::new(HOST_INIT).exists(),
         "`init: true` needs {HOST_INIT} on the node: install the package `tini`"
     );
 

@@ -23,7 +23,7 @@ use dray_model::task::Exit;
 
 use super::{Lifecycle, exit_info, model_exit};
 use crate::files::{write_json, write_json_durably};
-use crate::instance::{InstanceContainer, exit_cause, live, record_exit_cause, volumes};
+use crate::instance::{InstanceContainer, exit_cause, live_container, record_exit_cause, volumes};
 use crate::machine::Machine;
 use crate::probe::load_health;
 
@@ -126,7 +126,7 @@ fn completes_with_output(task: &TaskAssignment) -> bool {
 
 fn sync_and_record(machine: &Machine, id: &InstanceId, containers: &[Container]) -> Result<()> {
     // The shim's record of the exit can survive a power loss that the task's writes haven't.
-    live(machine, id).context("the node may have rebooted")?;
+    live_container(machine, id).context("the node may have rebooted")?;
     sync_writes(machine, id, containers)?;
 
     let [durable, spare] = synced_files(machine, id);
@@ -147,7 +147,7 @@ fn record_completion(
 
     // Only a live shim counts. An exit from before a reboot may have been caused by the shutdown,
     // and the sidecar's writes may be lost.
-    let Some(exit) = live(machine, member).ok().and_then(|(_, state)| state.exit) else {
+    let Some(exit) = live_container(machine, member).ok().and_then(|(_, state)| state.exit) else {
         return Ok(false);
     };
     let exit = model_exit(&exit);

@@ -56,7 +56,7 @@ const SWITCHES: [Switch; 4] = [
 
 /// Adds the switches to an environment of `NAME=value` entries, in which the last entry of a name
 /// counts.
-pub(super) fn add_switches(env: &mut Vec<String>, baseline: CpuBaseline) {
+pub(super) fn add_env_switches(env: &mut Vec<String>, baseline: CpuBaseline) {
     for Switch { name, separator, v2, v3 } in SWITCHES {
         let value = match baseline {
             CpuBaseline::Native => return,
@@ -81,7 +81,7 @@ mod tests {
         let own = ["GODEBUG=a=1", "GODEBUG=b=1", "GODEBUGGER=c"].map(String::from).to_vec();
         let with = |baseline| {
             let mut env = own.clone();
-            add_switches(&mut env, baseline);
+            add_env_switches(&mut env, baseline);
             env
         };
         assert_eq!(with(CpuBaseline::Native), own);

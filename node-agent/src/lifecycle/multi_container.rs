@@ -34,7 +34,8 @@ use super::watch::{exit_info, spawn_watcher};
 use super::{Lifecycle, model_exit, wait_for_lease};
 use crate::handle::NodeMessage;
 use crate::instance::{
-    InstanceContainer, active_containers, exit_cause, list_containers, live, record_exit_cause,
+    InstanceContainer, active_containers, exit_cause, list_containers, live_container,
+    record_exit_cause,
 };
 use crate::machine::Machine;
 use crate::probe::{ProbeLocks, Prober, load_health, until_ready};
@@ -125,6 +126,7 @@ async fn wait_until_ready_or_done(
         }
 
         anyhow::ensure!(is_init, "the sidecar exited before becoming ready");
+        // An init container is never complete, because it runs again when the whole task restarts.
         let finished = ExitedContainer { exit, restart: None, is_complete: false };
         member.record_finished(machine, &finished)
     };
@@ -138,7 +140,7 @@ fn fail_start(machine: &Machine, id: &InstanceId, cause: ExitCause) -> Result<()
     let cause = exit_cause(machine, id).unwrap_or(cause);
     record_exit_cause(machine, id, &cause)?;
 
-    let (main, _) = live(machine, id)?;
+    let (main, _) = live_container(machine, id)?;
     main.kill_all()?;
     Err(anyhow!(cause))
 }
@@ -182,7 +184,7 @@ pub(crate) fn watch_sidecar(
 /// Gracefully stops sidecars that outlived their main container, if their task is being stopped.
 pub(super) async fn stop_survivors(lifecycle: &Lifecycle, id: &InstanceId) -> Result<()> {
     let is_stopped = lifecycle.node.task(id).is_ok_and(|task| task.desired == DesiredState::Stop);
-    if lifecycle.survivors.take(id).is_some() && is_stopped {
+    if lifecycle.with_surviving_sidecars.take(id).is_some() && is_stopped {
         let run = ContainerRun::current(lifecycle, &InstanceContainer::main(id))?;
         tokio::task::spawn_blocking(move || run.stop_sidecars()).await?;
     }

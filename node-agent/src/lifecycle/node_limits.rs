@@ -90,7 +90,7 @@ async fn enforce_once(
     // disk is nearly full, the one that has been filling it fastest since `before`.
     let mut offenders: Vec<_> =
         failed_layers.iter().map(|run| (run, FAILED_LAYER.to_owned())).collect();
-    offenders.extend(disk_limits.offender(before, &usage));
+    offenders.extend(disk_limits.container_to_evict(before, &usage));
 
     let mut freed_bytes = 0;
     for (run, reason) in offenders {

@@ -13,7 +13,7 @@ use dray_agent_core::InstanceEvent;
 use dray_linux::error::OsContext as _;
 use dray_model::ids::InstanceId;
 
-use crate::instance::{UnlimitedIo, active_containers, live};
+use crate::instance::{UnlimitedIo, active_containers, live_container};
 use crate::machine::Machine;
 use crate::probe;
 use crate::send::resume;
@@ -80,7 +80,7 @@ fn ensure_paused(machine: &Machine, id: &InstanceId) -> Result<()> {
 fn freeze_all(machine: &Machine, id: &InstanceId) -> Result<()> {
     let _unlimited = UnlimitedIo::new(machine, id);
     for member in active_containers(machine, id)? {
-        live(machine, &member)?.0.pause()?;
+        live_container(machine, &member)?.0.pause()?;
     }
     Ok(())
 }

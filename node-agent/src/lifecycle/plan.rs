@@ -47,9 +47,12 @@ pub(super) async fn plan_containers(
     for (member, container_task) in InstanceContainer::all_of(id, task) {
         let container = container_task.template.container();
         let build_bundle = async {
-            let layers =
-                images::layers(&lifecycle.images, container_task.image.as_ref(), &container.image)
-                    .await?;
+            let layers = images::fetch_and_unpack_layers(
+                &lifecycle.images,
+                container_task.image.as_ref(),
+                &container.image,
+            )
+            .await?;
             bundle(lifecycle, &member, &container_task, layers, contents).await
         };
         let bundle = build_bundle.await.map_err(|error| member.error_context(error))?;
@@ -91,6 +94,7 @@ fn share_namespaces(plans: &mut [ContainerPlan], template: &Template) -> Result<
 
     for ContainerPlan { is_init, bundle, .. } in secondaries {
         bundle.idmap = main.bundle.idmap;
+        // Init containers run before the main container starts, and never share its PID namespace.
         let shares = if template.share_process_namespace && !*is_init {
             SharedNamespaces::Processes
         } else {

@@ -25,9 +25,9 @@ use crate::send;
 pub(crate) enum Retention {
     /// Keep the current log as the previous run's log, and leave the volumes mounted. A complete
     /// sidecar is kept as it is, so that it doesn't run again.
-    Keep,
+    KeepLogsAndVolumes,
     /// Delete the logs and release the volumes.
-    Discard,
+    KeepNothing,
 }
 
 /// Delay before retrying the failed removal of a task instance.
@@ -38,7 +38,7 @@ pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEv
     let cleared = async {
         lifecycle.machine.failpoint("removing").await?;
         stop_survivors(lifecycle, id).await?;
-        delete_containers(lifecycle, id, Retention::Discard).await
+        delete_containers(lifecycle, id, Retention::KeepNothing).await
     };
 
     match cleared.await {
@@ -64,22 +64,21 @@ pub(crate) async fn delete_containers(
     // Wait for the threads that create the instance's files. They can't be canceled, and would
     // otherwise leave files behind.
     lifecycle.workers.wait(id).await;
-    // `survivors` lists the instances whose sidecars are kept running after their main container
-    // has exited. This instance's sidecars are about to be deleted too, so remove its entry.
-    lifecycle.survivors.take(id);
+    // The running sidecars are about to be deleted, so clear the mark that they have survived.
+    lifecycle.with_surviving_sidecars.take(id);
 
     let secrets = lifecycle.secrets.clone();
     let assignment = lifecycle.node.assignment();
     let delete_all = move |machine: &Machine, id: &InstanceId| {
         // Delete the main container last: a restarted agent finds the others through it.
         for member in list_containers(machine, id)?.iter().rev() {
-            // With `Keep`, a sidecar that has completed stays, so that it doesn't run again.
-            if retention == Retention::Discard || !member.is_complete(machine) {
+            // Unless all is discarded, a completed sidecar stays, so that it doesn't run again.
+            if retention == Retention::KeepNothing || !member.is_complete(machine) {
                 delete(machine, member, retention)?;
             }
         }
 
-        if retention == Retention::Discard {
+        if retention == Retention::KeepNothing {
             secrets.remove(id)?;
             // A partially received volume is deleted, unless the assignment still lists it for
             // another attempt.
@@ -126,9 +125,9 @@ pub(super) fn delete(
     let previous = previous_log_dir(machine, member);
     let current = log_dir(machine, member);
     match retention {
-        Retention::Discard => remove_tree(&previous)?,
-        Retention::Keep if current.is_dir() => rotate_log(&current, &previous)?,
-        Retention::Keep => {}
+        Retention::KeepNothing => remove_tree(&previous)?,
+        Retention::KeepLogsAndVolumes if current.is_dir() => rotate_log(&current, &previous)?,
+        Retention::KeepLogsAndVolumes => {}
     }
 
     machine.runtime.delete(&runtime_id(member))?;

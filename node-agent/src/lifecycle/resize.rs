@@ -9,7 +9,7 @@ use dray_model::ids::InstanceId;
 
 use super::Lifecycle;
 use super::bundle::limits;
-use crate::instance::{InstanceContainer, grow_in_use};
+use crate::instance::{InstanceContainer, grow_mounted_volumes};
 use crate::machine::Machine;
 use crate::send::is_throttled;
 use crate::storage::volumes::is_in_transfer;
@@ -83,8 +83,7 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
         return Ok(ResizeOutcome::RetryLater);
     }
 
-    // The note tells the user of a volume that can grow only when the task restarts.
-    let note = grow_in_use(machine, &task.volumes)?;
+    let needs_restart_note = grow_mounted_volumes(machine, &task.volumes)?;
 
     let containers = InstanceContainer::containers(id, task);
     let unfinished =
@@ -100,8 +99,8 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
             .map_err(|error| container.error_context(error.into()))?;
 
         // Limits that an earlier migration has saved would otherwise be restored over the new ones.
-        container.forget_limits(machine)?;
+        container.forget_saved_limits(machine)?;
     }
 
-    Ok(ResizeOutcome::Applied { note })
+    Ok(ResizeOutcome::Applied { note: needs_restart_note })
 }

@@ -22,7 +22,7 @@ use super::run::ContainerRun;
 use super::watch::sigkill_exit;
 use super::{Lifecycle, wait_for_lease, watch_after};
 use crate::instance::{
-    InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id,
+    InstanceContainer, VolumeContents, active_containers, exit_cause, live_container, runtime_id,
 };
 use crate::machine::{Machine, blocking};
 use crate::probe;
@@ -36,14 +36,13 @@ pub(super) async fn surviving_sidecar(
     lifecycle: &Lifecycle,
     id: &InstanceId,
 ) -> Result<Option<InstanceContainer>> {
-    // `survivors` lists the instances whose sidecars have outlived their main container.
-    if !lifecycle.survivors.lock().contains_key(id) {
+    if !lifecycle.with_surviving_sidecars.lock().contains_key(id) {
         return Ok(None);
     }
 
     let find = |machine: &Machine, id: &InstanceId| {
         let is_running = |member: &InstanceContainer| {
-            live(machine, member).is_ok_and(|(_, state)| {
+            live_container(machine, member).is_ok_and(|(_, state)| {
                 state.phase == ContainerPhase::Running && !state.paused && !state.loading_pages
             })
         };
@@ -76,10 +75,10 @@ pub(super) async fn restart_main(
     plan.bundle.role =
         ContainerRole::Secondary { main: runtime_id(sidecar), shares: SharedNamespaces::Network };
 
-    let container = replace(lifecycle, task, plan).await?;
+    let container = recreate_container(lifecycle, task, plan).await?;
     watch_after(start_reported, lifecycle.clone(), id.clone(), &container)?;
     lifecycle.run_tracked(id, move |_| Ok(container.start()?)).await?;
-    lifecycle.survivors.take(id);
+    lifecycle.with_surviving_sidecars.take(id);
 
     Ok(())
 }
@@ -108,20 +107,20 @@ pub(crate) async fn restart_sidecar(
     task: &TaskAssignment,
     name: &str,
 ) {
-    let Ok((member, container_task)) = InstanceContainer::named(id, task, name) else { return };
+    let Ok((sidecar, container_task)) = InstanceContainer::named(id, task, name) else { return };
     // Only a sidecar that has exited and is waiting out its backoff is restarted.
-    let Some(backoff) = member.finished(&lifecycle.machine).and_then(|finished| finished.restart)
+    let Some(backoff) = sidecar.finished(&lifecycle.machine).and_then(|finished| finished.restart)
     else {
         return;
     };
     let earlier_exits = backoff.consecutive_exits;
 
     let restarted =
-        try_restart_sidecar(lifecycle, task, &member, &container_task, earlier_exits).await;
+        try_restart_sidecar(lifecycle, task, &sidecar, &container_task, earlier_exits).await;
     if let Err(error) = restarted {
-        tracing::warn!(instance = %member, "failed to restart the sidecar: {error:#}");
+        tracing::warn!(instance = %sidecar, "failed to restart the sidecar: {error:#}");
         let reason = format!("failed to restart: {error:#}");
-        record_failed_restart(lifecycle, member, earlier_exits, reason).await;
+        record_failed_restart(lifecycle, sidecar, earlier_exits, reason).await;
     }
 
     let health = probe::task_health(&lifecycle.machine, id);
@@ -143,7 +142,7 @@ async fn try_restart_sidecar(
         .into_iter()
         .find(|plan| plan.member == *member)
         .context("the task has no such sidecar")?;
-    let container = replace(lifecycle, task, plan).await?;
+    let container = recreate_container(lifecycle, task, plan).await?;
     probe::init_container_health(&lifecycle.machine, member, container_task).await;
 
     let sidecar = member.clone();
@@ -160,7 +159,7 @@ async fn try_restart_sidecar(
 }
 
 /// Replaces a container with a newly created one, keeping the old log as the previous log.
-async fn replace(
+async fn recreate_container(
     lifecycle: &Lifecycle,
     task: &TaskAssignment,
     plan: ContainerPlan,
@@ -168,7 +167,7 @@ async fn replace(
     let id = plan.member.instance.clone();
     let lease = wait_for_lease(lifecycle, task).await?;
     let replace = move |machine: &Machine| {
-        delete(machine, &plan.member, Retention::Keep)?;
+        delete(machine, &plan.member, Retention::KeepLogsAndVolumes)?;
         let container = plan.create(machine)?;
         container.lease(lease)?;
         Ok(container)

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::multi_container::{
-    ExitCause, ExitedContainer, SidecarExit, after_exit, sidecars_survive,
+    ExitCause, ExitedContainer, SidecarExit, exit_record_if_task_continues, sidecars_survive,
 };
 use dray_model::DesiredState;
 use dray_model::assignment::TaskAssignment;
@@ -18,8 +18,8 @@ use super::Lifecycle;
 use super::completion::{note_stop, record_if_complete};
 use super::stop::choose_signal;
 use crate::instance::{
-    ContainerName, InstanceContainer, active_containers, exit_cause, list_containers, live,
-    record_exit_cause,
+    ContainerName, InstanceContainer, active_containers, exit_cause, list_containers,
+    live_container, record_exit_cause,
 };
 use crate::machine::{Machine, private_dir};
 use crate::probe::{load_health, task_health};
@@ -72,16 +72,16 @@ impl ContainerRun {
             });
 
         if survive {
-            self.lifecycle.survivors.put(&self.id, ());
+            self.lifecycle.with_surviving_sidecars.put(&self.id, ());
         } else {
-            self.lifecycle.survivors.take(&self.id);
+            self.lifecycle.with_surviving_sidecars.take(&self.id);
             self.stop_sidecars();
         }
     }
 
     /// Reports to the node actor that post-copy is complete, unless another container of the task
     /// is still missing pages.
-    pub(super) fn report_filled(&self) {
+    pub(super) fn report_if_filled(&self) {
         let machine = &self.lifecycle.machine;
         let is_filled = |member: &InstanceContainer| {
             recorded_state(machine, member)
@@ -172,7 +172,7 @@ impl ContainerRun {
     /// Whether the task's sidecars are meant to run: the main container hasn't exited, or they have
     /// outlived it.
     fn keeps_sidecars(&self) -> bool {
-        if self.lifecycle.survivors.lock().contains_key(&self.id) {
+        if self.lifecycle.with_surviving_sidecars.lock().contains_key(&self.id) {
             return true;
         }
 
@@ -187,7 +187,8 @@ impl ContainerRun {
         let Lifecycle { machine, node, .. } = &self.lifecycle;
         // The task can continue only if it is still assigned, and nothing has ended it as a whole.
         let task = node.task(&self.id).ok().filter(|_| exit_cause(machine, &self.id).is_none());
-        let handled = match task.and_then(|task| after_exit(&task.template, &exited)) {
+        let record = task.and_then(|task| exit_record_if_task_continues(&task.template, &exited));
+        let handled = match record {
             // Without the exit record the sidecar would never restart, so restart the whole task
             // instead.
             Some(finished) => self
@@ -220,7 +221,7 @@ impl ContainerRun {
     fn report_sidecar_exit(&self) {
         let health = task_health(&self.lifecycle.machine, &self.id);
         self.send_event(InstanceEvent::HealthChanged(health));
-        self.report_filled();
+        self.report_if_filled();
     }
 
     fn stop_task(&self, cause: ExitCause) -> Result<()> {
@@ -251,7 +252,7 @@ impl ContainerRun {
         let mut signaled = Vec::new();
         for member in members {
             // Skip a container whose shim has exited or can't be reached.
-            let Ok((container, state)) = live(machine, member) else { continue };
+            let Ok((container, state)) = live_container(machine, member) else { continue };
             // A restarted container reuses its name. If this run's container has been restarted
             // meanwhile, `member` may name a newer container, which must not be stopped.
             if !self.is_current() {

@@ -42,7 +42,7 @@ pub(crate) async fn start(
         return restart_main(lifecycle, &sidecar, task, start_reported).await;
     }
 
-    delete_containers(lifecycle, id, Retention::Keep).await?;
+    delete_containers(lifecycle, id, Retention::KeepLogsAndVolumes).await?;
     floating_ips::check_unused(&lifecycle.machine, task).await?;
 
     // The main container is created first, because the others join its namespaces.
@@ -50,21 +50,31 @@ pub(crate) async fn start(
     let main_plan = plans.remove(0);
     let main = lifecycle.run_tracked(id, move |machine| main_plan.create(machine)).await?;
 
-    // Connect the network namespace of the main container's init process to the node's network.
+    // The main container's init process has the task's network namespace.
     let init = init_of(&main).await?;
     connect(&lifecycle.machine, id, (task.ip, task.floating_ip), &init).await?;
-    // Traffic stays blocked until the firewall's rules cover the task.
-    lifecycle.policy.wait_for_firewall(id, task).await?;
-    let unblocked = lifecycle.machine.network()?.unblock_ingress(&id.to_string(), task.ip).await;
-    unblocked.context("failed to unblock the container's network")?;
+    unblock_once_firewalled(lifecycle, id, task).await?;
 
     let started = start_containers(lifecycle, id, task, main, plans, start_reported).await;
     if let Err(error) = started {
+        // The sidecars start before the main container, so they may be running without it.
         kill_sidecars(&lifecycle.machine, id);
         return Err(error);
     }
 
     announce_ip(lifecycle, id, task)
+}
+
+/// Waits until the firewall's rules cover a task, and only then lets traffic reach it.
+async fn unblock_once_firewalled(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+) -> Result<()> {
+    lifecycle.policy.wait_for_firewall(id, task).await?;
+    let unblocked = lifecycle.machine.network()?.unblock_ingress(&id.to_string(), task.ip).await;
+    unblocked.context("failed to unblock the container's network")?;
+    Ok(())
 }
 
 /// Runs a task's init containers and starts its sidecars (`secondaries`), and then starts its
@@ -87,7 +97,8 @@ async fn start_containers(
     // start completed. Its shim gets the lease first, so that it can freeze the container when the
     // lease expires.
     let lease = wait_for_lease(lifecycle, task).await?;
-    // Begin to watch for the container's exit now, but report it only after `start_reported` fires.
+    // Watch for the container's exit from now on, but report it only after the start has been
+    // reported. The agent would otherwise attribute the exit to an earlier run.
     watch_after(start_reported, lifecycle.clone(), id.clone(), &main)?;
     blocking(move || {
         main.lease(lease)?;
@@ -123,7 +134,8 @@ pub(crate) async fn prepare_for_restore(
         .as_ref()
         .context("CRIU is not available on this node; run deploy/setup-host.sh")?;
 
-    delete_containers(lifecycle, id, Retention::Discard).await?;
+    // Remove whatever an earlier attempt has left of this instance.
+    delete_containers(lifecycle, id, Retention::KeepNothing).await?;
     lifecycle.policy.wait_for_firewall(id, task).await?;
 
     let verify = verify_mode(lifecycle).await;

@@ -15,12 +15,14 @@ use tokio::time::timeout;
 use super::Lifecycle;
 use super::bundle::stop_signal;
 use super::pause::ensure_unpaused;
-use crate::instance::{InstanceContainer, find};
+use crate::instance::{InstanceContainer, reconnect_to_shim};
 use crate::machine::Machine;
 use crate::probe::run_pre_stop;
 
 /// Delay before retrying a failed container stop.
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a stop waits for the container's shim to answer, even if no grace period is left.
+const SHIM_WAIT_MIN: Duration = Duration::from_secs(1);
 /// What a container has between the stop signal and SIGKILL if its `preStop` hook has used up the
 /// grace period.
 const GRACE_AFTER_HOOK_MIN: Duration = Duration::from_secs(2);
@@ -47,21 +49,21 @@ pub(crate) async fn stop(
     }
 
     // The hooks use up part of the grace period.
-    let grace = match task {
+    let signal_grace = match task {
         Some(task) => run_pre_stop_hooks(lifecycle, id, &task, grace).await,
         None => grace,
     };
     let started = Instant::now();
 
     loop {
-        let grace_left = grace.saturating_sub(started.elapsed());
+        let grace_left = signal_grace.saturating_sub(started.elapsed());
         let error = match try_stop(lifecycle, id, signal.clone(), grace_left).await {
             Ok(()) => return None,
             Err(error) => error,
         };
 
         tracing::warn!("failed to stop container: {error:#}");
-        if started.elapsed() >= grace {
+        if started.elapsed() >= signal_grace {
             return Some(InstanceEvent::StopFailed { message: format!("{error:#}") });
         }
 
@@ -112,8 +114,7 @@ async fn try_stop(
     signal: Option<String>,
     grace: Duration,
 ) -> Result<()> {
-    // The shim gets some time to answer even if no grace period is left.
-    let found = timeout(grace.max(STOP_RETRY_DELAY), find(&lifecycle.machine, id))
+    let found = timeout(grace.max(SHIM_WAIT_MIN), reconnect_to_shim(&lifecycle.machine, id))
         .await
         .context("timed out waiting for the container's shim")?;
     let Adopted::Live(container, _) = found? else { return Ok(()) };
@@ -125,7 +126,8 @@ async fn try_stop(
         let signal = choose_signal(machine, signal, image.as_ref());
         let Some(init) = container.init()? else { return Ok(()) };
         container.signal(signal)?;
-        if !init.wait(grace)? {
+        let has_exited = init.wait(grace)?;
+        if !has_exited {
             container.kill_all()?;
         }
         Ok(())

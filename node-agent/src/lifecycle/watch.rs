@@ -56,10 +56,11 @@ pub(crate) fn watch_after(
             return;
         }
 
-        run.main_exited(&ended.0);
-        let ended = sync_if_complete(&lifecycle, &id, ended);
+        let (main_exit, _) = &ended;
+        run.main_exited(main_exit);
+        let ended = sync_writes_if_complete(&lifecycle, &id, ended);
         let (exit, reason) = task_exit(&lifecycle.machine, &id, ended);
-        let stable = stable(&lifecycle, &id);
+        let stable = ran_long_enough_to_reset_backoff(&lifecycle, &id);
         Handle::current().block_on(
             lifecycle.node.send_event(&id, InstanceEvent::Exited { exit, stable, reason }),
         );
@@ -111,7 +112,7 @@ fn free_tmpfs_mounts(machine: Machine, member: InstanceContainer) {
 /// the reason if the shim knows one.
 ///
 /// A restored container may run before all its memory pages have arrived. The task is *filled* once
-/// none of its containers lacks pages, which `report_filled` checks and tells the node actor.
+/// none of its containers lacks pages.
 /// Events that aren't handled here go to `other_events`, where a restore listens.
 fn handle_events_until_exit(
     id: &InstanceContainer,
@@ -130,7 +131,7 @@ fn handle_events_until_exit(
                     ms,
                     "all of the container's memory pages are restored"
                 );
-                run.report_filled();
+                run.report_if_filled();
             }
             // The shim sends its current state first on every connection, because earlier events
             // may have been missed.
@@ -139,12 +140,12 @@ fn handle_events_until_exit(
                     return exit_info(state.exit);
                 }
                 if state.phase == ContainerPhase::Running && !state.loading_pages {
-                    run.report_filled();
+                    run.report_if_filled();
                 }
             }
             // A task with several containers isn't filled until all of them are restored, and this
             // one may be the last.
-            ShimEvent::Restored { .. } if run.is_multi_container => run.report_filled(),
+            ShimEvent::Restored { .. } if run.is_multi_container => run.report_if_filled(),
             // Having no receiver is fine: it means that no restore is in progress.
             event => drop(other_events.send(Arc::new(event))),
         }
@@ -212,7 +213,7 @@ pub(crate) fn exit_info(exit: Option<ShimExit>) -> ExitInfo {
 
 /// Syncs a task's writes if the exit of its main container completes it. Returns that exit, or a
 /// failure if the outcome of the sync can't be recorded.
-fn sync_if_complete(lifecycle: &Lifecycle, id: &InstanceId, main: ExitInfo) -> ExitInfo {
+fn sync_writes_if_complete(lifecycle: &Lifecycle, id: &InstanceId, main: ExitInfo) -> ExitInfo {
     // Nothing is reported about a task that is no longer assigned.
     let Ok(task) = lifecycle.node.task(id) else { return main };
     if !needs_output_sync(&lifecycle.machine, id, Some(&task), &main.0) {
@@ -233,8 +234,7 @@ fn task_exit(machine: &Machine, id: &InstanceId, main: ExitInfo) -> ExitInfo {
     exit_cause(machine, id).map_or(main, |cause| (cause.exit, Some(cause.to_string())))
 }
 
-/// Whether the container ran long enough to reset its restart backoff.
-fn stable(lifecycle: &Lifecycle, id: &InstanceId) -> bool {
+fn ran_long_enough_to_reset_backoff(lifecycle: &Lifecycle, id: &InstanceId) -> bool {
     let Ok(Some(state)) = lifecycle.machine.last_state(id) else { return false };
     let policy =
         lifecycle.node.assignment().tasks.get(&id.task).map(|task| task.template.restart.clone());

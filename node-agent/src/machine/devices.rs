@@ -31,7 +31,7 @@ impl Machine {
     /// Reserves the device numbers that the cluster gives to tasks, on a background thread. Another
     /// mount on this machine could otherwise take a number that a migrating task needs to keep.
     /// Containers that start meanwhile wait until the thread has finished.
-    pub(super) fn reserve_devices(&self) -> Result<()> {
+    pub(super) fn reserve_device_numbers(&self) -> Result<()> {
         // Each reserved number is held by an open descriptor, so raise the limit as far as allowed.
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })

@@ -17,7 +17,7 @@ use super::config::Config;
 
 /// Rejects a change of `first_id` (the first host UID and GID mapped into containers) while the
 /// node has containers, because a new container could get an existing one's IDs.
-pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
+pub(super) fn ensure_first_id_unchanged(config: &Config) -> Result<()> {
     let record = config.run_dir.join("first-id");
     let before =
         fs::read_to_string(&record).ok().and_then(|text| text.parse().ok()).unwrap_or(ID_RANGE);

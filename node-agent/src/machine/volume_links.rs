@@ -25,7 +25,7 @@ struct LinkEnd {
 }
 
 /// Wraps a sender that serves only one transfer.
-pub(crate) fn unshared(sender: BlockSender) -> SenderGuard {
+pub(crate) fn for_single_transfer(sender: BlockSender) -> SenderGuard {
     Arc::new(AsyncMutex::new(sender))
         .try_lock_owned()
         .unwrap_or_else(|_| unreachable!("the mutex is new"))
@@ -37,7 +37,7 @@ impl VolumeLinks {
     }
 
     pub(crate) fn share(&self, dir: &Path, sender: BlockSender) -> SenderGuard {
-        let guard = unshared(sender);
+        let guard = for_single_transfer(sender);
         self.0.lock().entry(dir.to_owned()).or_default().sender =
             Some(SenderGuard::mutex(&guard).clone());
         guard

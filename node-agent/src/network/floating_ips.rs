@@ -4,8 +4,8 @@
 //! lease is valid. After a node's loss, the task is placed again only when the lease has expired.
 //!
 //! A migration's source answers through the freeze, because a client gives up after three seconds
-//! without an answer. The target has it stop ([`take_over`]) before it asks for the commit, and
-//! begins when it unblocks the task.
+//! without an answer. The target has it stop ([`ask_source_to_yield`]) before it asks for the
+//! commit, and begins when it unblocks the task.
 
 mod hook;
 
@@ -51,8 +51,22 @@ pub(crate) struct FloatingIps {
     yielded: Arc<Mutex<BTreeSet<MigrationId>>>,
 }
 
+/// Whether this node is the source of the task's latest migration, and the target hasn't yet taken
+/// over the floating IP.
+fn awaits_take_over(
+    id: &InstanceId,
+    assignment: &Assignment,
+    yielded: &BTreeSet<MigrationId>,
+) -> bool {
+    let latest = assignment.migrations.values().rfind(|migration| migration.task.task == id.task);
+    latest.is_some_and(|latest| latest.side == Side::Source && !yielded.contains(&latest.migration))
+}
+
 /// Has a migration's source stop answering for the task's floating IP, if it has one.
-pub(crate) async fn take_over(machine: &Machine, migration: &MigrationAssignment) -> Result<()> {
+pub(crate) async fn ask_source_to_yield(
+    machine: &Machine,
+    migration: &MigrationAssignment,
+) -> Result<()> {
     if migration.task.floating_ip.is_some() {
         let mut source = crate::rpc::peer_client(machine, &migration.peer, migration.peer_address)?;
         let yielded = source
@@ -100,7 +114,7 @@ impl FloatingIps {
         }
     }
 
-    /// The source's side of [`take_over`].
+    /// The source's side of [`ask_source_to_yield`].
     pub(crate) fn yield_to(&self, target: &NodeName, id: MigrationId) -> Result<()> {
         let (assignment, mut yielded) = (self.node.assignment(), self.yielded.lock());
         let is_target = |migration: &MigrationAssignment| {
@@ -228,7 +242,7 @@ impl FloatingIps {
         let network = self.machine.network()?;
         let mut veths = network.watch_veths();
         let mut ticks = interval(CHECK_INTERVAL);
-        let mut announced = 0;
+        let mut announcements_sent = 0;
         let responder = network.arp_responder(ip.address, ip.network).await?;
 
         // The node holds the address from when the task's traffic is unblocked. A migration blocks
@@ -253,22 +267,18 @@ impl FloatingIps {
             // the answer is sent, so that this node never answers after a take-over.
             let assignment = self.node.assignment();
             let yielded = self.yielded.lock();
-            let latest_migration =
-                assignment.migrations.values().rfind(|migration| migration.task.task == id.task);
-            let awaits_take_over = latest_migration.is_some_and(|latest| {
-                latest.side == Side::Source && !yielded.contains(&latest.migration)
-            });
-            holds_address = is_unblocked || (holds_address && awaits_take_over);
+            holds_address =
+                is_unblocked || (holds_address && awaits_take_over(id, &assignment, &yielded));
 
             let serves =
                 holds_address && self.node.task(id).is_ok_and(|task| self.has_lease(&task));
             if !serves {
-                announced = 0;
+                announcements_sent = 0;
             } else if let Some(requester) = requester {
                 responder.reply(requester)?;
-            } else if announced < ANNOUNCEMENTS {
+            } else if announcements_sent < ANNOUNCEMENTS {
                 responder.announce()?;
-                announced += 1;
+                announcements_sent += 1;
             }
         }
     }

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::ActionContext;
 use crate::handle::NodeMessage;
 use crate::instance::{
-    active_containers, close_volumes_except, exit_cause, find, instance_of, runtime_id,
+    active_containers, close_volumes_except, exit_cause, instance_of, reconnect_to_shim, runtime_id,
 };
 use crate::lifecycle::{
     exit_info, kill_sidecars, needs_output_sync, observe_containers, recover_pause, sync_output,
@@ -42,7 +42,7 @@ const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const REINSPECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Inspects the containers of every task on this node and returns the observed state.
-pub(crate) async fn adopt(
+pub(crate) async fn adopt_instances(
     context: &ActionContext,
     assignment: &Assignment,
 ) -> Result<ObservedState> {
@@ -84,20 +84,7 @@ pub(crate) async fn inspect(
     assignment: &Assignment,
 ) -> Instance {
     let machine = &context.lifecycle.machine;
-    let query_shims = async {
-        let main = find(machine, id).await?;
-        let sidecars = sidecar_states(machine, id).await?;
-        anyhow::Ok((main, sidecars))
-    };
-    let mut instance = match timeout(SHIM_REPLY_TIMEOUT, query_shims).await {
-        Ok(Ok((Adopted::Live(container, state), sidecars))) => {
-            let task_state = merge_states(*state, &sidecars);
-            adopt_live(context, id, &container, &task_state, assignment)
-        }
-        Ok(Ok((Adopted::Dead(state), _))) => exited_instance(state.as_deref()),
-        Ok(Err(error)) => failed_instance(format!("{error:#}")),
-        Err(_timeout) => inspect_again_later(context, id),
-    };
+    let mut instance = adopt_from_shims(context, id, assignment).await;
 
     if matches!(instance.stage, InstanceStage::Exited | InstanceStage::Failed) {
         // Sidecars that have outlived their main container are killed, not adopted.
@@ -115,6 +102,7 @@ pub(crate) async fn inspect(
         }
     }
 
+    // A task that has completed may be reported as such only once its writes are on disk.
     let task = assignment.task(id);
     if instance.last_exit.is_some_and(|exit| needs_output_sync(machine, id, task, &exit)) {
         instance = inspect_again_after_sync(context, id, task.cloned());
@@ -126,12 +114,35 @@ pub(crate) async fn inspect(
     instance
 }
 
+/// Returns a task's state as its shims report it, and starts watching the task if it is alive.
+async fn adopt_from_shims(
+    context: &ActionContext,
+    id: &InstanceId,
+    assignment: &Assignment,
+) -> Instance {
+    let machine = &context.lifecycle.machine;
+    let query_shims = async {
+        let main = reconnect_to_shim(machine, id).await?;
+        let sidecars = sidecar_states(machine, id).await?;
+        anyhow::Ok((main, sidecars))
+    };
+    match timeout(SHIM_REPLY_TIMEOUT, query_shims).await {
+        Ok(Ok((Adopted::Live(container, state), sidecars))) => {
+            let task_state = merge_states(*state, &sidecars);
+            adopt_live(context, id, &container, &task_state, assignment)
+        }
+        Ok(Ok((Adopted::Dead(state), _))) => exited_instance(state.as_deref()),
+        Ok(Err(error)) => failed_instance(format!("{error:#}")),
+        Err(_timeout) => inspect_again_later(context, id),
+    }
+}
+
 /// The states of a task's unfinished sidecars and init containers. An entry is `None` if the
 /// container's shim has exited.
 async fn sidecar_states(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<ShimState>>> {
     let mut states = Vec::new();
     for member in active_containers(machine, id)?.iter().skip(1) {
-        states.push(match find(machine, member).await? {
+        states.push(match reconnect_to_shim(machine, member).await? {
             Adopted::Live(_, state) => Some(*state),
             Adopted::Dead(_) => None,
         });
@@ -166,7 +177,7 @@ fn inspect_again_later(context: &ActionContext, id: &InstanceId) -> Instance {
     tokio::spawn(async move {
         tokio::time::sleep(REINSPECT_DELAY).await;
         // Ignore the result: the node actor inspects the instance itself.
-        let _ = find(&lifecycle.machine, &id).await;
+        let _ = reconnect_to_shim(&lifecycle.machine, &id).await;
         lifecycle.node.send(NodeMessage::ShimResolved(id)).await;
     });
     Instance::new(InstanceStage::Unresponsive, unix_ms())
@@ -222,7 +233,7 @@ fn adopt_live(
 
     let mut instance = instance_in_phase(&context.lifecycle.machine, id, state, assignment);
     instance.health = task_health(&context.lifecycle.machine, id);
-    instance.filling = state.loading_pages;
+    instance.filling_memory = state.loading_pages;
     instance.has_run |= state.phase == ContainerPhase::Running;
 
     // Continue an interrupted post-copy.
@@ -264,11 +275,13 @@ fn instance_in_phase(
 ) -> Instance {
     match state.phase {
         ContainerPhase::Running => {
-            let is_paused_by_user = recover_pause(machine, id, state.paused);
+            // The shim's `paused` means that the agent holds the freezer, for whatever reason.
+            let is_frozen_by_agent = state.paused;
+            let is_paused_by_user = recover_pause(machine, id, is_frozen_by_agent);
             if is_paused_by_user {
                 let running = Instance::new(InstanceStage::Running, unix_ms());
                 Instance { pause: PauseState::On, ..running }
-            } else if state.paused {
+            } else if is_frozen_by_agent {
                 // The container was frozen for a migration or checkpoint. The leader's next
                 // assignment decides whether it is thawed.
                 Instance::new(InstanceStage::Frozen, unix_ms())

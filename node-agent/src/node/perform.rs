@@ -45,7 +45,7 @@ pub(crate) fn name(action: &InstanceAction) -> &'static str {
         InstanceAction::Send(_) => "send",
         InstanceAction::Checkpoint(_) => "take checkpoint",
         InstanceAction::Release => "release",
-        InstanceAction::Retain => "serve post-copy pages",
+        InstanceAction::RetainFrozen => "serve post-copy pages",
         InstanceAction::Thaw => "thaw",
         InstanceAction::Cancel => "cancel",
     }
@@ -106,7 +106,7 @@ pub(crate) async fn perform(
         InstanceAction::Stop { signal, grace } => {
             lifecycle::stop(&context.lifecycle, &id, signal, grace).await
         }
-        InstanceAction::Retain => {
+        InstanceAction::RetainFrozen => {
             send::retain_frozen(&context.source, &id).await;
             None
         }
@@ -191,7 +191,7 @@ async fn start_and_report(
 ) -> Option<InstanceEvent> {
     // The container may exit at once. Its watcher holds back the report of the exit until
     // `start_reported` fires, so that the node actor doesn't get the exit before the start.
-    let (sender, start_reported) = oneshot::channel();
+    let (allow_exit_report, start_reported) = oneshot::channel();
     if let Err(error) = cancellable(cancel, start(context, id, task, start_reported)).await {
         // The error is an `ExitCause` if an init container has failed.
         return Some(match error.downcast() {
@@ -208,6 +208,6 @@ async fn start_and_report(
 
     // The container's exit may be reported from now on. If the watcher is gone, it has already
     // reported the exit.
-    let _ = sender.send(());
+    let _ = allow_exit_report.send(());
     None
 }

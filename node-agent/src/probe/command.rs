@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::failure::failure;
 use super::locks::ProbeGuard;
-use crate::instance::{InstanceContainer, live};
+use crate::instance::{InstanceContainer, live_container};
 use crate::machine::Machine;
 
 /// Maximum number of bytes kept from an exec probe's output.
@@ -33,7 +33,7 @@ pub(super) async fn run(
     let request = ExecRequest { args: command.to_vec(), ..ExecRequest::default() };
     let id = id.clone();
     let started = machine.blocking(move |machine| {
-        let (container, _) = live(machine, &id)?;
+        let (container, _) = live_container(machine, &id)?;
         let exec = container.exec(&machine.runtime, &request).map_err(|error| anyhow!(error))?;
         let kill_on_drop = KillOnDrop(exec.as_fd().try_clone_to_owned()?);
         Ok((exec, kill_on_drop, guard))

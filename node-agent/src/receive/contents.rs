@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_migration::Checksums;
-use dray_migration::verify::has_contents;
+use dray_migration::verify::has_content_checksums;
 use dray_model::ids::InstanceId;
 
 use super::unpack::ArchiveDestination;
@@ -29,11 +29,10 @@ pub(super) fn verify(
         let archive: Archive = name.parse()?;
         let own_checksums = match files.get(&archive) {
             Some(ArchiveDestination::Tree(tree)) => tree.checksums(&archive.label()),
-            Some(ArchiveDestination::Blocks(replica)) => Checksums::of_image(
-                &archive.label(),
-                replica.path(),
-                &replica.prepare_verification(),
-            ),
+            Some(ArchiveDestination::Blocks(replica)) => {
+                let zeroed_by_commit = replica.prepare_verification();
+                Checksums::of_image(&archive.label(), replica.path(), &zeroed_by_commit)
+            }
             // The archive never arrived, so the comparison reports every entry as missing.
             None => Ok(Checksums::default()),
         };
@@ -57,7 +56,7 @@ fn ensure_all_have_checksums(
     for member in list_containers(machine, id)? {
         let is_dumped =
             files.contains_key(&Archive::Checkpoint.for_container(member.secondary_name()));
-        let lacks_checksums = is_dumped && !has_contents(&dump_dir(machine, &member));
+        let lacks_checksums = is_dumped && !has_content_checksums(&dump_dir(machine, &member));
         ensure!(
             !lacks_checksums,
             "content verification failed: the source sent no checksums of the memory of {member}"

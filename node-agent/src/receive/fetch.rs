@@ -36,7 +36,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::MigrationTarget;
-use crate::instance::{InstanceContainer, active_containers, find};
+use crate::instance::{InstanceContainer, active_containers, reconnect_to_shim};
 use crate::machine::blocking;
 use crate::rpc;
 use crate::transfer::{LiveProgress, Pages, PostcopyError, decode, process_number, runs};
@@ -168,7 +168,8 @@ async fn fetch_once(
 /// Returns the container if a pager (userfaultfd handler) is populating its memory, or is about to.
 async fn paging_container(target: &MigrationTarget, id: &InstanceContainer) -> Option<Container> {
     loop {
-        let Adopted::Live(container, state) = find(&target.machine, id).await.ok()? else {
+        let Adopted::Live(container, state) = reconnect_to_shim(&target.machine, id).await.ok()?
+        else {
             return None;
         };
 
@@ -184,7 +185,7 @@ async fn paging_container(target: &MigrationTarget, id: &InstanceContainer) -> O
 /// Notifies the container's pager (userfaultfd handler) that the memory not yet fetched from the
 /// migration's source is lost.
 async fn report_memory_lost(container: &Container, reason: &str) -> Result<()> {
-    let pager = register_async(container.supply_pages()?)?;
+    let pager = register_async(container.connect_to_pager()?)?;
     send_to_pager(&pager, PageResponse::Lost { reason }).await?;
     // The pager closes the connection once it has received the message.
     while pager.async_io(Interest::READABLE, PagerConnection::recv_request).await?.is_some() {}
@@ -223,7 +224,7 @@ async fn serve_pager(
         PageStream::open(source, migration.migration, number, Priority::Background).await?;
 
     let container = container.clone();
-    let pager = blocking(move || Ok(container.supply_pages()?)).await?;
+    let pager = blocking(move || Ok(container.connect_to_pager()?)).await?;
     let pager = register_async(pager)?;
 
     loop {

@@ -69,7 +69,7 @@ enum SpareSource {
 }
 
 /// Returns a migrating task's mounts if this node takes them over, instead of copying its files.
-pub(crate) fn mounts_to_take<'a>(
+pub(crate) fn mounts_to_take_over<'a>(
     machine: &Machine,
     identity: &'a FileIdentity,
 ) -> Result<Option<&'a SourceMounts>> {
@@ -89,7 +89,7 @@ pub(crate) fn why_devices_change(
 }
 
 /// Finds a device number that an incoming task has on its source but can't have on this node:
-/// either it is in use here, or it is outside the range that nodes give to tasks. Both cases are
+/// either it is in use here, or it is beyond what this node can give to a task. Both cases are
 /// reported as [`Renumbering::Taken`].
 pub(super) fn find_taken_device(
     machine: &Machine,
@@ -248,7 +248,7 @@ impl IncomingFilesystems {
             // just "a file".
             if !locks.is_empty() {
                 let sensitive_file = Some("a file");
-                identity.admit_with(sensitive_file, self.renumbering)?;
+                identity.admit_for_sensitive_file(sensitive_file, self.renumbering)?;
             }
         }
 
@@ -377,6 +377,7 @@ impl IncomingFilesystems {
             let archive = archive_of(member, &filesystem);
             let (_sidecar, kind) = archive.split();
             let mut tree = open_tree(machine, task, member, kind, &filesystem.files)?;
+            // The root file system always keeps its inode numbers. Only a tmpfs may be unable to.
             if identity.keeps_inodes || filesystem.is_root() {
                 tree = tree.keeping_inodes()?;
             } else {

@@ -25,7 +25,7 @@ use super::unpack::IncomingTask;
 use crate::instance::{TaskDemand, write_new_generation_ids};
 use crate::lifecycle::prepare_for_restore;
 use crate::machine::{Machine, blocking, spawn_blocking};
-use crate::storage::checkpoint::{CheckpointChain, ensure_chain};
+use crate::storage::checkpoint::{CheckpointChain, ensure_chain_local};
 use crate::transfer::clock::Stopwatch;
 
 /// Number of messages to read ahead from the checkpoint file.
@@ -38,22 +38,22 @@ const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restores a checkpoint and resumes the container. This node must own the task.
 ///
-/// The caller fires `registered` once it has reported the task's start. If the container exits
+/// The caller fires `start_reported` once it has reported the task's start. If the container exits
 /// earlier, the report of the exit waits for that signal.
 pub(crate) async fn restore_checkpoint(
     target: &MigrationTarget,
     id: &InstanceId,
     task: &TaskAssignment,
     checkpoint: &CheckpointName,
-    registered: oneshot::Receiver<()>,
+    start_reported: oneshot::Receiver<()>,
 ) -> Result<()> {
     // An incremental checkpoint forms a chain with the checkpoints that it is based on.
-    let chain_paths = ensure_chain(&target.checkpoints, checkpoint).await?;
+    let chain_paths = ensure_chain_local(&target.checkpoints, checkpoint).await?;
     let chain = blocking(move || CheckpointChain::open(&chain_paths)).await?;
     let incoming = describe_incoming_task(target, id, task, &chain)?;
 
     prepare_for_restore(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
-    let mut prepared = PreparedRestore::new(target, id, task, registered).await?;
+    let mut prepared = PreparedRestore::new(target, id, task, start_reported).await?;
     // The checkpoint may be of a task with another IP address. The restored sockets may be bound to
     // that address, so the container gets it as a second one.
     let original = &chain.header().subject;
@@ -96,7 +96,7 @@ fn describe_incoming_task(
     Ok(IncomingTask {
         id: id.clone(),
         ip: task.ip,
-        previous_first_id: Some(chain.header().first_id),
+        checkpoint_first_host_id: Some(chain.header().first_id),
         needs,
         identity,
         volumes: task.volumes.clone(),
@@ -146,8 +146,11 @@ async fn open_inbox(
     let create = move |machine: &Machine| -> Result<_> {
         // The reason why the device numbers have to change, if they do. The original task's stopped
         // instance may still hold them, so wait briefly for their release.
-        let renumbering =
-            if is_copy { Some(Renumbering::Copy) } else { await_devices(machine, &task.identity)? };
+        let renumbering = if is_copy {
+            Some(Renumbering::Copy)
+        } else {
+            wait_for_device_numbers(machine, &task.identity)?
+        };
         let files = IncomingFilesystems::create(&thread_target, &task, renumbering)?;
         Ok((task, files))
     };
@@ -168,7 +171,10 @@ async fn open_inbox(
 }
 
 /// Waits until the task's device numbers are free, or returns one that stays taken.
-fn await_devices(machine: &Machine, identity: &FileIdentity) -> Result<Option<Renumbering>> {
+fn wait_for_device_numbers(
+    machine: &Machine,
+    identity: &FileIdentity,
+) -> Result<Option<Renumbering>> {
     let deadline = Instant::now() + DEVICE_TIMEOUT;
     loop {
         let taken = find_taken_device(machine, identity)?;

@@ -45,11 +45,11 @@ const OPEN_ARCHIVES_MAX: usize = 64;
 pub(crate) struct Inbox {
     target: MigrationTarget,
     incoming: IncomingTask,
-    bytes: u64,
-    open: BTreeMap<String, ArchiveWorker>,
+    received_bytes: u64,
+    open_archives: BTreeMap<String, ArchiveWorker>,
     /// Archives of the migrating task whose last chunk has been received, but may not be written to
     /// disk yet.
-    finishing: Vec<ArchiveWorker>,
+    finishing_archives: Vec<ArchiveWorker>,
     files: IncomingFilesystems,
     metadata: Option<TaskMetadata>,
     checksums: Option<TreeChecksums>,
@@ -85,9 +85,9 @@ impl Inbox {
             pre_restore: PreRestore::new(target, &incoming.id, files.permits.clone()),
             target: target.clone(),
             incoming,
-            bytes: 0,
-            open: BTreeMap::new(),
-            finishing: Vec::new(),
+            received_bytes: 0,
+            open_archives: BTreeMap::new(),
+            finishing_archives: Vec::new(),
             files,
             metadata: None,
             checksums: None,
@@ -102,24 +102,24 @@ impl Inbox {
     /// Adds a migration message's payload to the count of received bytes, which must match the
     /// source's count of sent bytes.
     pub(crate) fn count_bytes(&mut self, request: &MigrateRequest) {
-        self.bytes += payload(request);
+        self.received_bytes += payload(request);
     }
 
     /// Passes a received chunk of an archive (file tree, volume or CRIU images) to the thread that
     /// writes that archive.
     pub(crate) async fn write_chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
-        if !self.open.contains_key(&chunk.archive) {
+        if !self.open_archives.contains_key(&chunk.archive) {
             self.open_archive(&chunk.archive).await?;
         }
 
-        let worker = &self.open[&chunk.archive];
+        let worker = &self.open_archives[&chunk.archive];
         let part = ArchivePart::Data { coding: chunk.coding, data: chunk.data };
         let has_worker_failed = !worker.feed(part, chunk.last).await;
 
         if (chunk.last || has_worker_failed)
-            && let Some(worker) = self.open.remove(&chunk.archive)
+            && let Some(worker) = self.open_archives.remove(&chunk.archive)
         {
-            self.finishing.push(worker);
+            self.finishing_archives.push(worker);
         }
         if has_worker_failed {
             // This joins the worker, and returns its error.
@@ -131,12 +131,12 @@ impl Inbox {
     /// Starts the worker that writes the next round of the archive `name`.
     async fn open_archive(&mut self, name: &str) -> Result<()> {
         // The previous round must be written first.
-        if self.finishing.iter().any(|worker| worker.archive.to_string() == name) {
+        if self.finishing_archives.iter().any(|worker| worker.archive.to_string() == name) {
             self.drain().await?;
         }
 
         ensure!(
-            self.open.len() < OPEN_ARCHIVES_MAX,
+            self.open_archives.len() < OPEN_ARCHIVES_MAX,
             "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file \
              archives"
         );
@@ -145,7 +145,7 @@ impl Inbox {
         // The worker has the archive's destination for this round, and `drain` puts it back.
         let destination = self.files.destinations.remove(&archive);
         let worker = ArchiveWorker::spawn(self, archive, destination);
-        self.open.insert(name.to_owned(), worker);
+        self.open_archives.insert(name.to_owned(), worker);
         Ok(())
     }
 
@@ -207,7 +207,7 @@ impl Inbox {
             self.retain_page_writer(storing, settled).await?;
         }
 
-        for unpacking in std::mem::take(&mut self.finishing) {
+        for unpacking in std::mem::take(&mut self.finishing_archives) {
             let archive = unpacking.archive.clone();
             match unpacking.join().await? {
                 UnpackedArchive::Metadata(metadata) => self.metadata = Some(metadata),
@@ -219,7 +219,7 @@ impl Inbox {
             }
         }
 
-        Ok(self.bytes)
+        Ok(self.received_bytes)
     }
 
     /// Starts syncing the files of the last pre-copy round to disk in the background, to shorten
@@ -229,10 +229,10 @@ impl Inbox {
         const BYTES_MIN: u64 = 64 << 10;
 
         let is_busy = self.flushing.as_ref().is_some_and(|flushing| !flushing.is_finished());
-        if is_busy || self.bytes - self.flushed_bytes < BYTES_MIN {
+        if is_busy || self.received_bytes - self.flushed_bytes < BYTES_MIN {
             return;
         }
-        self.flushed_bytes = self.bytes;
+        self.flushed_bytes = self.received_bytes;
 
         let machine = self.target.machine.clone();
         let id = self.incoming.id.clone();
@@ -252,16 +252,7 @@ impl Inbox {
         clock: &mut Stopwatch,
     ) -> Result<ReceivedTask> {
         self.drain().await?;
-        ensure!(
-            self.open.is_empty(),
-            "the migration source ended the transfer with an incomplete file archive"
-        );
-
-        ensure!(
-            self.bytes == sent_bytes,
-            "received {} bytes, but the source sent {sent_bytes}",
-            self.bytes
-        );
+        self.check_complete(sent_bytes)?;
 
         let mut files = std::mem::take(&mut self.files);
         let memory = self.seal_memory().await?;
@@ -306,6 +297,22 @@ impl Inbox {
             page_cache: self.page_cache,
             pre_restore: self.pre_restore,
         })
+    }
+
+    /// Fails unless every archive has ended, and all of the source's `sent_bytes` have arrived.
+    fn check_complete(&self, sent_bytes: u64) -> Result<()> {
+        ensure!(
+            self.open_archives.is_empty(),
+            "the migration source ended the transfer with an incomplete file archive"
+        );
+
+        ensure!(
+            self.received_bytes == sent_bytes,
+            "received {} bytes, but the source sent {sent_bytes}",
+            self.received_bytes
+        );
+
+        Ok(())
     }
 
     /// Stops storing pages, and returns each container's memory, ready for the restore. Fails if

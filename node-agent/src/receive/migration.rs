@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
 use super::MigrationTarget;
-use super::filesystems::{IncomingFilesystems, mounts_to_take, why_devices_change};
+use super::filesystems::{IncomingFilesystems, mounts_to_take_over, why_devices_change};
 use super::inbox::Inbox;
 use super::page_streams::IncomingPages;
 use super::requirements::check_requirements;
@@ -61,13 +61,13 @@ pub(crate) async fn receive(
     };
 
     // Allow the source to open a second connection, on which a pre-restore sends memory pages.
-    let pages = target.page_streams.expect(migration, &incoming.migration.peer);
+    let pages = target.page_streams.allow_stream(migration, &incoming.migration.peer);
     let requests = Requests { messages, pages };
     let (responses, receiver) = mpsc::channel(4);
     let task = IncomingTask {
         id: incoming.id.clone(),
         ip: incoming.migration.task.ip,
-        previous_first_id: None,
+        checkpoint_first_host_id: None,
         needs,
         identity,
         volumes: incoming.migration.task.volumes.clone(),
@@ -236,10 +236,10 @@ async fn receive_and_restore(
 
     // Two nodes must never answer ARP for one floating IP, so the source has to stop before the
     // commit. Meanwhile, check a last time that the restored task is still there and frozen.
-    let take_over_ip =
-        crate::network::floating_ips::take_over(&target.machine, &incoming.migration);
-    let (verification_us, ()) = tokio::try_join!(prepared.ensure_still_frozen(), take_over_ip)?;
-    clock.split("verify", verification_us);
+    let source_yields_ip =
+        crate::network::floating_ips::ask_source_to_yield(&target.machine, &incoming.migration);
+    let (verification_us, ()) = tokio::try_join!(prepared.ensure_still_frozen(), source_yields_ip)?;
+    clock.split_off_last_step("verify", verification_us);
     Ok(clock.steps)
 }
 
@@ -251,7 +251,7 @@ fn create_filesystems(
     task: &IncomingTask,
 ) -> Result<IncomingFilesystems> {
     let machine = &target.machine;
-    if let Some(mounts) = mounts_to_take(machine, &task.identity)? {
+    if let Some(mounts) = mounts_to_take_over(machine, &task.identity)? {
         // Taking a volume over replaces whatever copy of it this node has. That is fine for a
         // *base*, an outdated copy that only serves as the starting point of a transfer. A replica
         // must not be replaced, because a failover relies on it.

@@ -27,7 +27,7 @@ pub(super) struct IncomingPages {
 
 impl PageStreams {
     /// Lets `source` open one stream.
-    pub(super) fn expect(&self, migration: MigrationId, source: &NodeName) -> IncomingPages {
+    pub(super) fn allow_stream(&self, migration: MigrationId, source: &NodeName) -> IncomingPages {
         let (sender, arrival) = oneshot::channel();
         let mut expected = self.0.lock();
         expected.retain(|_, other| !other.is_closed());
@@ -84,7 +84,7 @@ mod tests {
     fn only_the_source_gets_one_stream() {
         let [source, other] = ["node-1", "node-2"].map(|name| name.parse::<NodeName>().unwrap());
         let streams = PageStreams::default();
-        let _incoming = streams.expect(MigrationId(1), &source);
+        let _incoming = streams.allow_stream(MigrationId(1), &source);
 
         assert!(streams.claim(MigrationId(1), &other).is_err());
         assert!(streams.claim(MigrationId(2), &source).is_err());

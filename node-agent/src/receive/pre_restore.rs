@@ -31,7 +31,7 @@ use super::MigrationTarget;
 use super::filesystems::with_permits;
 use super::page_streams::IncomingPages;
 use super::requirements::check_grown_memory;
-use crate::instance::{InstanceContainer, dump_dir, live};
+use crate::instance::{InstanceContainer, dump_dir, live_container};
 use crate::lifecycle::{connect, init_of};
 use crate::machine::Machine;
 use crate::transfer::{CHUNK_BYTES, Pages, STORE_QUEUE_CAPACITY, decompress};
@@ -45,7 +45,7 @@ pub(crate) struct PreRestore {
     target: MigrationTarget,
     id: InstanceId,
     /// `None` for a checkpoint, and once the pre-restore has begun.
-    migration: Option<(MigrationAssignment, IncomingPages)>,
+    allowed_migration: Option<(MigrationAssignment, IncomingPages)>,
     /// The permit file of each container, if the task shares its mounts with a source on the same
     /// kernel, and otherwise empty. See [`with_permits`].
     permits: Vec<PathBuf>,
@@ -96,7 +96,7 @@ impl PreRestore {
         Self {
             target: target.clone(),
             id: id.clone(),
-            migration: None,
+            allowed_migration: None,
             permits,
             bundles: Vec::new(),
             partial_update: Vec::new(),
@@ -106,7 +106,7 @@ impl PreRestore {
     }
 
     pub(super) fn allow(&mut self, migration: MigrationAssignment, pages: IncomingPages) {
-        self.migration = Some((migration, pages));
+        self.allowed_migration = Some((migration, pages));
     }
 
     pub(super) fn is_used(&self) -> bool {
@@ -162,7 +162,7 @@ impl PreRestore {
     /// Starts the thread that builds the task's copy from the source's `first` update.
     fn begin(&mut self, first: Update) -> Result<()> {
         // A pre-restore may begin only once, and only for a migration, not for a checkpoint.
-        let (migration, pages) = self.migration.take().context("unexpected pre-restore")?;
+        let (migration, pages) = self.allowed_migration.take().context("unexpected pre-restore")?;
 
         // The source isn't trusted to have chosen an engine that is allowed and supports the task.
         let template = &migration.task.template;
@@ -252,7 +252,7 @@ impl Container {
 
     fn create_init(&self, machine: &Machine) -> Result<BlankInit> {
         machine.runtime.create_blank(&self.bundle)?;
-        let (_, state) = live(machine, &self.member)?;
+        let (_, state) = live_container(machine, &self.member)?;
 
         Ok(BlankInit {
             pid: state.init.context("the container's init has exited")?.pid,
@@ -276,8 +276,8 @@ impl Builder {
         let Self { machine, containers, .. } = &self;
 
         // overlayfs caches the paths that the copy mounts or maps, so it would miss a change by
-        // files that arrive later. Record those paths, and fail at the next barrier or at
-        // completion if one of them has changed.
+        // files that arrive later. Such paths are *pinned*: the next barrier or the completion
+        // fails if one of them has changed.
         let mut pinned = self.pin_mount_points()?;
 
         let mut copy = Target::begin(first, |number| {
@@ -295,7 +295,7 @@ impl Builder {
                     self.write_pages(&mut stream, &mut copy, &mut allowance_bytes)?
                 }
                 Command::Update(update) => {
-                    // Record the files that this update maps. The update applies to the container
+                    // Pin the files that this update maps. The update applies to the container
                     // that the source has last selected.
                     if let Some(paths) = pinned.get_mut(&copy.selected()) {
                         paths.add(update.mapped_paths())?;
@@ -364,7 +364,7 @@ impl Builder {
 
     async fn connect_network(&self) -> Result<OutgoingBuffer> {
         let id = self.task.instance();
-        let init = init_of(&live(&self.machine, &id)?.0).await?;
+        let init = init_of(&live_container(&self.machine, &id)?.0).await?;
         connect(&self.machine, &id, (self.task.ip, self.task.floating_ip), &init).await?;
         Ok(self.machine.network()?.buffer_outgoing(&id.to_string()).await?)
     }
@@ -373,7 +373,7 @@ impl Builder {
     /// shim.
     fn complete(&self, copy: Target, mut state: TaskState) -> Result<()> {
         let Self { machine, containers, permits, .. } = self;
-        let init_pids = copy.inits();
+        let init_pids = copy.init_pids();
         for (number, Container { bundle, .. }) in containers {
             machine
                 .runtime
@@ -403,7 +403,7 @@ impl Builder {
             }
 
             let locks = deferred_locks.remove(number).unwrap_or_default();
-            machine.runtime.adopt_blank(bundle, locks)?;
+            machine.runtime.adopt_pre_restored(bundle, locks)?;
         }
         Ok(())
     }

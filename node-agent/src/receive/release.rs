@@ -20,8 +20,8 @@ use tokio::time::timeout;
 
 use super::MigrationTarget;
 use crate::instance::{
-    active_containers, find, live, remove_dump, restore_cpu_limits, restore_io_limits,
-    restore_limits, trees,
+    InstanceContainer, active_containers, live_container, reconnect_to_shim, remove_dump,
+    restore_cpu_and_memory_limits, restore_cpu_limits, restore_io_limits, trees,
 };
 use crate::lifecycle::{self, PacketBuffers};
 use crate::machine::Machine;
@@ -83,7 +83,7 @@ pub(super) async fn exit_status(
     machine: &Machine,
     id: &InstanceId,
 ) -> Option<(Exit, Option<String>)> {
-    let state = match timeout(RESUME_TIMEOUT, find(machine, id)).await {
+    let state = match timeout(RESUME_TIMEOUT, reconnect_to_shim(machine, id)).await {
         // An unresponsive shim may still be running the container.
         Err(_) => return None,
         Ok(Ok(Adopted::Live(_, state))) if state.phase != ContainerPhase::Exited => return None,
@@ -106,8 +106,6 @@ pub(super) async fn try_resume(
     // the first attempt gets them, and only if the agent hasn't restarted since the restore.
     let packets = target.lifecycle.packets.take(id);
     let frozen_us = packets.as_ref().map(|packets| packets.frozen_us);
-    // This future does nothing until it is awaited below.
-    let resume = resume_containers(target, id, lease);
 
     // Connecting is safe before the container runs: its sockets are restored, so no packet will
     // trigger a TCP reset.
@@ -115,16 +113,19 @@ pub(super) async fn try_resume(
         // Resume and connect concurrently, since both take time. Outgoing packets are buffered
         // until the container is connected.
         Some(packets) => {
-            let (resumed, connected) =
-                tokio::join!(resume, connect(&target.machine, id, task.ip, Some(packets)));
+            let (resumed, connected) = tokio::join!(
+                resume_containers(target, id, lease),
+                connect(&target.machine, id, task.ip, Some(packets))
+            );
             resumed?;
             connected?;
         }
         // Nothing buffers the outgoing packets, so the container must be connected first.
         None => {
-            open_loopback(&target.machine, id).await?;
+            // An agent that was killed during the restore leaves the loopback interface blocked.
+            target.machine.blocking_for(id, unblock_loopback).await?;
             connect(&target.machine, id, task.ip, None).await?;
-            resume.await?;
+            resume_containers(target, id, lease).await?;
         }
     }
 
@@ -152,40 +153,51 @@ fn thaw_containers(machine: &Machine, id: &InstanceId, lease: Option<u64>) -> Re
     restore_io_limits(machine, id);
     let members = active_containers(machine, id)?;
     restore_cpu_limits(machine, &members);
+    // A container that shares its original's mounts was restored without its file locks, which
+    // the original still held.
     if machine.config.hand_over_mounts {
-        take_locks(machine, id)?;
+        take_over_file_locks(machine, id)?;
     }
 
-    // Give every container its lease, and resume the sidecars. The main container is first in
-    // `members`, and must be resumed last: as long as it waits in its hook, a restarted agent knows
-    // that it has to resume all containers again.
-    let mut containers = Vec::new();
+    resume_main_last(machine, &members, lease)?;
+
+    // The memory limit goes last, because CRIU's code was charged to the containers until now.
+    restore_cpu_and_memory_limits(machine, id);
+    Ok(())
+}
+
+/// Gives each of `members`, of which the main container is the first, its lease, resumes it, and
+/// waits until it runs. The main container is resumed last: as long as it waits in its hook, a
+/// restarted agent knows that it has to resume all containers again.
+fn resume_main_last(
+    machine: &Machine,
+    members: &[InstanceContainer],
+    lease: Option<u64>,
+) -> Result<()> {
+    let mut sidecars_then_main = Vec::new();
     for member in members.iter().rev() {
-        let (container, _) = live(machine, member)?;
+        let (container, _) = live_container(machine, member)?;
         let state = container.lease(lease)?;
         let waits_in_hook = state.held == Some(RestoreHook::PostRestore);
         if waits_in_hook && !member.is_main() {
             leave_last_hook(&container)?;
         }
-        containers.push(container);
+        sidecars_then_main.push(container);
     }
 
-    // Reversed again, the list starts with the main container, which is resumed here. The sidecars
-    // were resumed above, so they are only waited for.
-    for container in containers.iter().rev() {
+    // This resumes the main container, and then only waits for the sidecars.
+    for container in sidecars_then_main.iter().rev() {
         resume_and_wait(container)?;
     }
 
-    // The memory limit goes last, because CRIU's code was charged to the containers until now.
-    restore_limits(machine, id);
     Ok(())
 }
 
 /// Makes containers on their originals' mounts acquire their file locks, before any of them runs.
-fn take_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
+fn take_over_file_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
     let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
     for member in active_containers(machine, id)? {
-        let (container, state) = live(machine, &member)?;
+        let (container, state) = live_container(machine, &member)?;
         let Some(permit) = state.locks_after else { continue };
 
         while permit.exists() && Instant::now() < deadline {
@@ -201,14 +213,8 @@ fn take_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
     Ok(())
 }
 
-/// Unblocks the container's loopback interface, which stays blocked if the agent was killed during
-/// the restore.
-async fn open_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
-    machine.blocking_for(id, unblock_loopback).await
-}
-
 fn unblock_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
-    let (_, state) = live(machine, id)?;
+    let (_, state) = live_container(machine, id)?;
     let init = state.init.context("the container has no init process")?;
     let init = ProcessHandle::open(init)?.context("the container has exited")?;
 

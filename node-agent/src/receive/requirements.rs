@@ -60,7 +60,7 @@ pub(crate) fn check_requirements(
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
 
     let mut blockers = needs.unmet(&offer);
-    blockers.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
+    blockers.extend(older_criu_blocker(&machine.about.capabilities.criu, needs.criu.clone()));
     let mut unmet: Vec<_> = blockers.into_iter().map(UnmetRequirement::Blocker).collect();
 
     // Each container's writable layer must fit this node's limit. ext4 lets the metadata of a full
@@ -110,7 +110,7 @@ pub(super) fn free_task_memory(machine: &Machine) -> Result<u64> {
 
 /// Returns a migration blocker if this node's CRIU is older than the source node's. The scheduler
 /// applies the same rule when it picks a target.
-fn older_criu(here: &str, source: String) -> Option<Blocker> {
+fn older_criu_blocker(here: &str, source: String) -> Option<Blocker> {
     is_older(here, &source).then(|| Blocker::OlderCriu { source, target: here.to_owned() })
 }
 
@@ -120,8 +120,9 @@ mod tests {
 
     #[test]
     fn older_criu_blocks_migration() {
-        let message =
-            |here, source: &str| older_criu(here, source.into()).map(|blocker| blocker.to_string());
+        let message = |here, source: &str| {
+            older_criu_blocker(here, source.into()).map(|blocker| blocker.to_string())
+        };
         assert_eq!(message("4.2", "4.2.1"), None);
         assert!(
             message("4.1.1", "4.2").is_some_and(

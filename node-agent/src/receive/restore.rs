@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::counters::Totals;
+use dray_agent_core::health::HealthRecord;
 use dray_migration::sockets::wake_local_senders;
 use dray_migration::{SealedStore, loopback};
 use dray_model::assignment::TaskAssignment;
@@ -23,7 +24,8 @@ use super::MigrationTarget;
 use super::fetch::spawn_postcopy_fetch;
 use super::inbox::ReceivedTask;
 use crate::instance::{
-    FreezePriority, InstanceContainer, active_containers, continue_totals, list_containers, live,
+    FreezePriority, InstanceContainer, active_containers, continue_totals, list_containers,
+    live_container,
 };
 use crate::lifecycle::{
     PacketBuffers, connect, init_of, netns_of, return_packets, watch_after, watch_sidecar,
@@ -155,13 +157,13 @@ impl PreparedRestore {
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;
 
-        let limit = self.max_downtime().max(RESTORE_TIMEOUT);
+        let time_limit = self.max_downtime().max(RESTORE_TIMEOUT);
         let restored = if received.pre_restore.is_used() {
-            timeout(limit, self.complete_pre_restore(&mut received)).await
+            timeout(time_limit, self.complete_pre_restore(&mut received)).await
         } else {
-            timeout(limit, self.restore_with_criu(&mut received, clock)).await
+            timeout(time_limit, self.restore_with_criu(&mut received, clock)).await
         };
-        let (pid, outgoing) =
+        let (pid, outgoing_packets) =
             restored.ok().context("timed out waiting for the container to be restored")??;
         clock.lap("restore processes");
 
@@ -171,22 +173,29 @@ impl PreparedRestore {
         // The task's usage counters and its health continue from their values on the source.
         self.continue_totals(received.metadata.totals);
         if let Some(health) = received.metadata.health {
-            let Self { target, id, .. } = &*self;
-            save_health(&target.machine, id, &health);
-            // `health` is the main container's. The task's also depends on its sidecars.
-            let status = if self.sidecars.is_empty() {
-                health.status
-            } else {
-                task_health(&target.machine, id)
-            };
-            target.node.send_event(id, InstanceEvent::HealthChanged(status)).await;
+            self.continue_health(health).await;
         }
 
         // The packets stay buffered until the task is resumed.
         let incoming = self.incoming.take().context("the task was already restored")?;
-        let packets = PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us };
+        let packets = PacketBuffers {
+            incoming,
+            outgoing: outgoing_packets,
+            frozen_us: received.metadata.frozen_us,
+        };
         self.target.lifecycle.packets.put(&self.id, packets);
         Ok(())
+    }
+
+    /// Saves the main container's probe results from the source, and reports the task's health,
+    /// which also depends on its sidecars.
+    async fn continue_health(&self, main: HealthRecord) {
+        let Self { target, id, .. } = self;
+        save_health(&target.machine, id, &main);
+
+        let status =
+            if self.sidecars.is_empty() { main.status } else { task_health(&target.machine, id) };
+        target.node.send_event(id, InstanceEvent::HealthChanged(status)).await;
     }
 
     fn max_downtime(&self) -> Duration {
@@ -342,7 +351,7 @@ impl PreparedRestore {
     /// starts watching those that will be restored.
     fn register_sidecars(&mut self, metadata: &TaskMetadata) -> Result<()> {
         let machine = &self.target.machine;
-        // The first one is the main container.
+        // The first container is the main container.
         for member in list_containers(machine, &self.id)?.into_iter().skip(1) {
             let reported = metadata.secondary_containers.get(&member.name).with_context(|| {
                 format!("the migration source has no container {}", member.name)
@@ -351,7 +360,7 @@ impl PreparedRestore {
                 member.record_finished(machine, finished)?;
                 // Nothing is restored, so shut down the shim and its waiting CRIU. An init
                 // container has neither on the target.
-                if let Ok((container, _)) = live(machine, &member) {
+                if let Ok((container, _)) = live_container(machine, &member) {
                     let _ = container.shut_down_shim();
                 }
                 continue;
@@ -362,7 +371,7 @@ impl PreparedRestore {
             }
 
             let (container, _) =
-                live(machine, &member).map_err(|error| member.error_context(error))?;
+                live_container(machine, &member).map_err(|error| member.error_context(error))?;
             let events = watch_sidecar(&self.target.lifecycle, member.clone(), &container)?;
             self.sidecars.push(Sidecar { member, container, events });
         }
@@ -429,7 +438,7 @@ impl PreparedRestore {
 
 fn start_criu_for_each(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in &list_containers(machine, id)? {
-        if let Ok((container, _)) = live(machine, member) {
+        if let Ok((container, _)) = live_container(machine, member) {
             container.start_criu()?;
         }
     }

@@ -22,7 +22,7 @@ use super::filesystems::SpareFiles;
 use crate::instance::{InstanceContainer, list_containers};
 use crate::machine::{Machine, spawn_blocking};
 use crate::transfer::{
-    Pages, STORE_QUEUE_CAPACITY, announced_memfd, container_and_pid, decode, ranges,
+    Pages, STORE_QUEUE_CAPACITY, announced_memfd, container_and_pid, decode, ranges_of_runs,
 };
 
 /// A command for the thread that stores a migrating task's received memory pages.
@@ -217,11 +217,11 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
         StoreCommand::Decoded(pages) => write(memory, pages)?,
         StoreCommand::Drop(message) => {
             let (store, pid) = memory.store_and_pid(message.process)?;
-            store.drop_pages(pid, &ranges(&message.runs)?)?;
+            store.drop_pages(pid, &ranges_of_runs(&message.runs)?)?;
         }
         StoreCommand::Missing(message) => {
             let (store, pid) = memory.store_and_pid(message.process)?;
-            store.mark_missing(pid, &ranges(&message.runs)?)?;
+            store.mark_missing(pid, &ranges_of_runs(&message.runs)?)?;
         }
         StoreCommand::Forget(process) => {
             let (store, pid) = memory.store_and_pid(process)?;
@@ -230,7 +230,7 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
         // Dray transfers the pages of these mappings itself, so CRIU's images don't have them.
         StoreCommand::Carried(message) => {
             let (store, pid) = memory.store_and_pid(message.process)?;
-            store.set_excluded(pid, ranges(&message.runs)?)?;
+            store.set_excluded(pid, ranges_of_runs(&message.runs)?)?;
         }
         StoreCommand::Memfd(message) => memory.add_memfd(&message)?,
         // The send fails only if the caller has stopped waiting.

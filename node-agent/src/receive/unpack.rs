@@ -173,8 +173,8 @@ fn check_and_adapt_files(
         // another range, and the owners are then shifted to this task's.
         Archive::Tmpfs(path) => {
             let first_id = machine.root_id(incoming.ip)?;
-            if let Some(previous_first_id) = incoming.previous_first_id
-                && previous_first_id != first_id
+            if let Some(checkpoint_first_host_id) = incoming.checkpoint_first_host_id
+                && checkpoint_first_host_id != first_id
             {
                 let tmpfs = machine
                     .bundle(member)?
@@ -182,7 +182,7 @@ fn check_and_adapt_files(
                     .into_iter()
                     .find(|filesystem| filesystem.destination == *path)
                     .context("the container has no such tmpfs")?;
-                shift_owners(&tmpfs.files, previous_first_id, first_id)?;
+                shift_owners(&tmpfs.files, checkpoint_first_host_id, first_id)?;
             }
         }
         // Processes on the host open the logs, and would follow a symlink.
@@ -219,7 +219,7 @@ fn tree_policy(
     archive: &Archive,
 ) -> Result<TreePolicy> {
     // A migration keeps the task's range of host IDs, but a checkpoint may have had another one.
-    let source_first_id = match incoming.previous_first_id {
+    let source_first_id = match incoming.checkpoint_first_host_id {
         Some(first_id) => first_id,
         None => machine.root_id(incoming.ip)?,
     };
@@ -293,7 +293,7 @@ pub(crate) struct IncomingTask {
     pub(crate) ip: Ipv4Addr,
     /// When restoring from a checkpoint: the first host UID and GID of the range that owned the
     /// files when it was taken. The range may be that of another task or cluster.
-    pub(crate) previous_first_id: Option<u32>,
+    pub(crate) checkpoint_first_host_id: Option<u32>,
     /// What the task needs from this node, as declared by the migration's source.
     pub(crate) needs: TargetRequirements,
     /// The numbers that the task's files have on the source.
@@ -307,7 +307,7 @@ pub(crate) struct IncomingTask {
 
 impl IncomingTask {
     pub(super) fn is_from_checkpoint(&self) -> bool {
-        self.previous_first_id.is_some()
+        self.checkpoint_first_host_id.is_some()
     }
 }
 

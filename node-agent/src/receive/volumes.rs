@@ -29,7 +29,16 @@ pub(super) struct IncomingVolume {
     local: LocalVolume,
     pub(super) device: LoopDevice,
     /// Set if the source's copy becomes the replica. It has to see the mount's first write.
-    sender: Option<BlockSender>,
+    sender_to_source: Option<BlockSender>,
+}
+
+/// What this node's copy of a volume was kept for, before the task arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CopyRole {
+    /// A failover may rely on the copy's current snapshot.
+    FailoverReplica,
+    /// The copy only saves sending the blocks that it already has.
+    Base,
 }
 
 impl IncomingVolume {
@@ -42,15 +51,14 @@ impl IncomingVolume {
         minor: u32,
     ) -> Result<(Self, LocalReplica)> {
         let local = local_volume(&target.machine, &volume.dir);
-        let (mut replica, is_failover_replica) = if task.is_from_checkpoint() {
-            let is_failover_replica = false;
-            (local.open_replica(&target.machine, volume.size_bytes)?, is_failover_replica)
+        let (mut replica, role) = if task.is_from_checkpoint() {
+            (local.open_replica(&target.machine, volume.size_bytes)?, CopyRole::Base)
         } else {
             open_for_migration(target, &local, volume)?
         };
-        // If no failover relies on the copy's current snapshot, give the snapshot up. The incoming
-        // blocks can then overwrite it without an undo log.
-        if !is_failover_replica {
+        // No failover relies on a base's snapshot, so give it up. The incoming blocks can then
+        // overwrite it without an undo log.
+        if role == CopyRole::Base {
             replica.forget_snapshot()?;
         }
 
@@ -64,13 +72,13 @@ impl IncomingVolume {
         let device = attach_volume(replica.path(), minor)?;
         // If this node had the failover replica, the roles swap, and the source's copy becomes the
         // replica. The sender that will update it must track writes from the mount's first one.
-        let sender = if is_failover_replica {
+        let sender_to_source = if role == CopyRole::FailoverReplica {
             let sender = replica.prepare_sender(&device, &local.mount_point())?;
             Some(local.reporting_gaps(sender, &target.node))
         } else {
             None
         };
-        Ok((Self { local, device, sender }, replica))
+        Ok((Self { local, device, sender_to_source }, replica))
     }
 
     /// Uses the `image` and the loop device of a source on this kernel, instead of any base.
@@ -81,12 +89,12 @@ impl IncomingVolume {
         link_across_mounts(image, &local.incoming_image())?;
 
         let device = attach_volume(&local.incoming_image(), any_loop_minor())?;
-        Ok(Self { local, device, sender: None })
+        Ok(Self { local, device, sender_to_source: None })
     }
 
     /// `replica` has been committed, or is `None` for a volume that was taken over.
     pub(super) fn mount(self, machine: &Machine, replica: Option<&LocalReplica>) -> Result<()> {
-        match (replica, self.sender) {
+        match (replica, self.sender_to_source) {
             (Some(replica), Some(mut sender)) => {
                 replica.promote(&mut sender)?;
                 self.local.set_replica_sender(machine, sender);
@@ -98,13 +106,13 @@ impl IncomingVolume {
     }
 }
 
-/// Also returns whether a failover may rely on the copy. While it is open, it can't become complete
-/// otherwise.
+/// Opens this node's copy, waiting for replication to close it, and returns it with its role. The
+/// role is read afterward, because replication can't complete the copy while it is open here.
 fn open_for_migration(
     target: &MigrationTarget,
     local: &LocalVolume,
     volume: &VolumeAssignment,
-) -> Result<(LocalReplica, bool)> {
+) -> Result<(LocalReplica, CopyRole)> {
     let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
         let opened = local.open_replica(&target.machine, volume.size_bytes);
@@ -112,7 +120,11 @@ fn open_for_migration(
         ensure!(assignment.migrates_into(&volume.dir), "migration canceled");
 
         if !opened.as_ref().is_err_and(is_busy) || Instant::now() > deadline {
-            return Ok((opened?, assignment.volumes.get(&volume.dir) != Some(&VolumeAction::Base)));
+            let role = match assignment.volumes.get(&volume.dir) {
+                Some(VolumeAction::Base) => CopyRole::Base,
+                Some(_) | None => CopyRole::FailoverReplica,
+            };
+            return Ok((opened?, role));
         }
         thread::sleep(BUSY_POLL_INTERVAL);
     }

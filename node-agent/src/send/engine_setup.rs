@@ -84,7 +84,7 @@ impl OutgoingTransfer<'_> {
 
     /// Tracks the dirty pages of every container of the task.
     fn memory_sender(&self, dirty_tracking: DirtyTracking) -> MemorySender {
-        let trackers = self.candidate.all().map(|container| {
+        let trackers = self.candidate.with_sidecars().map(|container| {
             let tracker = DirtyPageTracker::new(dirty_tracking, container.spec.freezer.clone());
             let tracker = if self.request.migration.is_some() {
                 tracker.with_files(container.mount_points())

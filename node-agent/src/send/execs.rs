@@ -27,7 +27,7 @@ impl ExecDeadlines {
 
     /// Waits until a command in the instance must end. Calls `warn` with the time left whenever a
     /// deadline is set.
-    pub(crate) async fn expired(&self, id: &InstanceId, warn: impl Fn(Duration)) {
+    pub(crate) async fn wait_until_expired(&self, id: &InstanceId, warn: impl Fn(Duration)) {
         let mut deadlines = self.0.subscribe();
         loop {
             let deadline = deadlines.borrow_and_update().get(id).copied();

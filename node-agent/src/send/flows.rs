@@ -11,9 +11,11 @@ use super::MigrationSource;
 use super::task::DumpCandidate;
 use crate::machine::spawn_blocking;
 
-/// Lists the frozen task's connections to hosts outside the cluster in the background. The kernel
-/// walks its whole conntrack table, which takes milliseconds even if it is empty, so it is asked
-/// only if there can be any.
+/// Lists the frozen task's connections to hosts outside the cluster in the background. Inbound
+/// handshakes are dropped instead, so that the client's retry reaches the task's new node.
+///
+/// The kernel walks its whole conntrack table, which takes milliseconds even if it is empty, so it
+/// is asked only if there can be such connections.
 pub(super) fn external_flows(
     source: &MigrationSource,
     candidate: &DumpCandidate,
@@ -41,6 +43,7 @@ pub(super) fn external_flows(
             return Ok(Vec::new());
         }
 
-        Ok(network.flows(task.ip, task.floating_ip.map(|ip| ip.address))?)
+        Ok(network
+            .list_flows_and_drop_handshakes(task.ip, task.floating_ip.map(|ip| ip.address))?)
     })
 }

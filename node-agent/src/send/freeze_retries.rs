@@ -160,12 +160,12 @@ impl OutgoingTransfer<'_> {
 
     /// Switches `engine` from pre-restore to CRIU, which has to copy all memory again. Fails if
     /// there is no time for that, because the task's group is frozen or the leader has been told of
-    /// the freeze (`is_reported`).
+    /// the freeze.
     fn fall_back_to_criu(
         &self,
         engine: &mut Engine,
         cause: &anyhow::Error,
-        is_reported: bool,
+        leader_knows_of_freeze: bool,
     ) -> Result<()> {
         // Record the failure first, so that the task's next migration starts with CRIU if one of
         // the steps below ends this one.
@@ -183,7 +183,7 @@ impl OutgoingTransfer<'_> {
             "{cause:#}, and the frozen group can't wait for CRIU's pre-copy: try again"
         );
         ensure!(
-            !is_reported,
+            !leader_knows_of_freeze,
             "{cause:#}, and the freeze's deadline leaves no time for CRIU's pre-copy: try again"
         );
         Ok(())

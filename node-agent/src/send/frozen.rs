@@ -116,7 +116,7 @@ impl HeldTask {
 pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()> {
     // A target on the same kernel may have taken over the container's mounts. This goes first,
     // because a restarted agent has such a handover to clean up, but nothing in `source.frozen`.
-    abandon_handover(source, id).await;
+    clean_up_after_handover(source, id).await;
 
     let Some(FrozenContainer { packets, dump, cost, volumes }) = source.frozen.take(id) else {
         return Ok(());
@@ -157,7 +157,7 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
 
     // A target on the same kernel may have taken over the container's mounts. The restored
     // container there can't resume until this one has released its file locks.
-    let was_handed_over = abandon_handover(source, id).await;
+    let was_handed_over = clean_up_after_handover(source, id).await;
     if was_handed_over && let Err(error) = release_locks(source, id).await {
         tracing::error!("failed to release the container's file locks: {error:#}");
     }
@@ -176,7 +176,7 @@ async fn disconnect(source: &MigrationSource, id: &InstanceId) -> Result<()> {
 
 /// Cleans up after a container whose mounts were handed over, and returns whether they may have
 /// been.
-async fn abandon_handover(source: &MigrationSource, id: &InstanceId) -> bool {
+async fn clean_up_after_handover(source: &MigrationSource, id: &InstanceId) -> bool {
     if !source.machine.config.hand_over_mounts {
         return false;
     }

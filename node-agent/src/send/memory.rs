@@ -184,7 +184,7 @@ impl MemorySender {
             None => read_pages(pid, part, &tracker.files(pid), &mut |batch| {
                 // The kernel doesn't track writes to some pages. Later scans find changes to those
                 // by comparing checksums with what was sent.
-                tracker.record_sent(pid, batch);
+                tracker.record_sent_checksums(pid, batch);
                 batcher.add(batch)
             }),
         };
@@ -260,10 +260,9 @@ impl MemorySender {
         mut final_scans: Scans,
         postcopy_threshold_bytes: Option<u64>,
     ) -> Result<()> {
-        // Complete the scans with their slow phase, which finds the writes that the kernel doesn't
-        // track.
+        // So far, the scans lack the writes that the kernel doesn't track, which are slow to find.
         for (tracker, scan) in self.trackers.values_mut().zip(&mut final_scans) {
-            tracker.compare(scan).context("failed to scan for dirty pages")?;
+            tracker.complete_scan(scan).context("failed to scan for dirty pages")?;
         }
 
         let pending_bytes = self.record_scans(&final_scans)?;

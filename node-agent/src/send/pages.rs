@@ -26,7 +26,7 @@ use super::MigrationSource;
 use crate::instance::{InstanceContainer, active_containers};
 use crate::machine::{Machine, blocking};
 use crate::rpc::{self, ResponseSender, ResponseStream};
-use crate::transfer::{Pacer, Pages, PostcopyError, encode, process_number, ranges};
+use crate::transfer::{Pacer, Pages, PostcopyError, encode, process_number, ranges_of_runs};
 
 /// Maximum amount of memory that a post-copy target may ask for in one request, in bytes.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
@@ -178,9 +178,11 @@ impl PageServer {
         }
     }
 
+    /// Reads and encodes the pages of one request, and delays the response as the bandwidth limit
+    /// requires.
     async fn handle_request(&mut self, wanted: PagesWanted) -> Result<PagesResponse, Status> {
-        let pages = ranges(&wanted.runs).map_err(rpc::invalid_argument)?;
-        if pages.bytes() > REQUEST_BYTES_MAX {
+        let ranges = ranges_of_runs(&wanted.runs).map_err(rpc::invalid_argument)?;
+        if ranges.bytes() > REQUEST_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
                 "page request exceeds {REQUEST_BYTES_MAX} bytes"
             )));
@@ -192,7 +194,8 @@ impl PageServer {
 
         let processes = self.processes.clone();
         let process = wanted.process;
-        let contents = run_blocking(move || read(&processes, process, &pages)).await?;
+        let contents =
+            run_blocking(move || read_requested_pages(&processes, process, &ranges)).await?;
         let messages: Vec<_> =
             contents.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
 
@@ -205,8 +208,9 @@ impl PageServer {
     }
 }
 
-/// Reads the requested pages of a process, omitting zero pages.
-fn read(
+/// Reads the requested pages of a process, omitting zero pages. `process` is the number by which
+/// the target knows the process, and `processes` maps such numbers to host PIDs.
+fn read_requested_pages(
     processes: &BTreeMap<u32, i32>,
     process: u32,
     wanted: &Ranges,
@@ -267,11 +271,11 @@ mod tests {
         let me = std::process::id().cast_signed();
         let ended = child.id().cast_signed();
         let processes = BTreeMap::from([(1, me), (2, ended)]);
-        assert_eq!(read(&processes, 1, &wanted).unwrap()[0].data[..], page[..4096]);
-        check(read(&processes, 2, &wanted), Code::DataLoss);
-        check(read(&processes, 3, &wanted), Code::DataLoss);
+        assert_eq!(read_requested_pages(&processes, 1, &wanted).unwrap()[0].data[..], page[..4096]);
+        check(read_requested_pages(&processes, 2, &wanted), Code::DataLoss);
+        check(read_requested_pages(&processes, 3, &wanted), Code::DataLoss);
         check(
-            read(&processes, 1, &Ranges::from_iter([Span { start: 0, end: 4096 }])),
+            read_requested_pages(&processes, 1, &Ranges::from_iter([Span { start: 0, end: 4096 }])),
             Code::DataLoss,
         );
 

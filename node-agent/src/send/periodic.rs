@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::MigrationSource;
 use super::engine::EngineChoice;
-use super::task::{DumpCandidate, blocks};
+use super::task::{DumpCandidate, blocks_engine};
 use crate::machine::Machine;
 
 /// The first interval between a task's checks. It doubles while the task can migrate.
@@ -79,8 +79,9 @@ impl Schedule {
         self.is_thorough = true;
     }
 
-    /// Plans the next check, and returns what to report.
-    fn record(&mut self, blockers: &[Blocker], now: Instant) -> Option<Migratability> {
+    /// Plans the next check, and returns what to report: nothing if a blocker is yet to be
+    /// confirmed by that check.
+    fn record_blockers(&mut self, blockers: &[Blocker], now: Instant) -> Option<Migratability> {
         self.is_thorough &= !blockers.is_empty();
         let since = |timeout| (timeout, self.blocked_since.get(&timeout).copied().unwrap_or(now));
         self.blocked_since = blockers.iter().filter_map(Blocker::timeout).map(since).collect();
@@ -136,6 +137,7 @@ pub(crate) async fn run_preflights(
         let now = Instant::now();
         let reports = reports.borrow().clone();
         schedules = reschedule(&source, &reports, schedules, now);
+        forget_departed_tasks(&source, &reports);
 
         let next = schedules
             .iter_mut()
@@ -146,21 +148,24 @@ pub(crate) async fn run_preflights(
             continue;
         };
 
-        let checker = source.clone();
+        let thread_source = source.clone();
         let is_thorough = schedule.is_thorough;
         let found = source
             .machine
-            .blocking_for(id, move |machine, id| find_blockers(&checker, machine, id, is_thorough))
+            .blocking_for(id, move |machine, id| {
+                find_blockers(&thread_source, machine, id, is_thorough)
+            })
             .await;
         let took = now.elapsed();
 
-        let result = match found {
-            Ok(blockers) => schedule.record(&blockers, Instant::now()),
+        // A blocker is reported only once two checks in a row have found one.
+        let confirmed = match found {
+            Ok(blockers) => schedule.record_blockers(&blockers, Instant::now()),
             // Usually a process has just exited, and the next check doesn't confirm the failure.
             Err(error) => schedule.record_reason(Some(format!("{error:#}")), Instant::now()),
         };
-        if let Some(result) = result {
-            source.node.send_event(id, InstanceEvent::Inspected(result)).await;
+        if let Some(migratability) = confirmed {
+            source.node.send_event(id, InstanceEvent::Inspected(migratability)).await;
         }
 
         // Limit the checks' share of the CPU.
@@ -189,12 +194,15 @@ fn reschedule(
         }
         schedules.insert(run, schedule);
     }
+    schedules
+}
 
-    // Drop the marks of tasks that have left this node, which nothing else would remove.
+/// Drops the marks that failed migrations and dry runs have left on tasks that are no longer on
+/// this node. Nothing else would remove them.
+fn forget_departed_tasks(source: &MigrationSource, reports: &StatusReports) {
     for marked in [&source.rechecks, &source.aborted_pre_restores] {
         marked.lock().retain(|id, ()| reports.tasks.values().any(|task| task.task == id.task));
     }
-    schedules
 }
 
 fn is_running_without_transfer(task: &TaskReport) -> bool {
@@ -230,21 +238,32 @@ fn find_blockers(
     let limit_ms = freeze_limit_ms(policy);
     blockers.extend(source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
 
-    // Tasks migrate with one of two engines, CRIU or pre-restore. Find out whether pre-restore
-    // supports this task only if that matters: if the policy requires that engine, or if it would
-    // get around a blocker that only CRIU has.
+    blockers_under_engine_choice(machine, &candidate, policy, blockers)
+}
+
+/// Drops the blockers that only CRIU has, if the task would migrate with pre-restore instead. Fails
+/// if the policy requires pre-restore, and that engine doesn't support the task.
+fn blockers_under_engine_choice(
+    machine: &Machine,
+    candidate: &DumpCandidate,
+    policy: &MigrationPolicy,
+    mut blockers: Vec<Blocker>,
+) -> Result<Vec<Blocker>> {
     let requires_pre_restore = policy.engine == MigrationEngine::PreRestore;
-    if requires_pre_restore || blockers.iter().any(Blocker::only_blocks_criu) {
-        let is_plain_precopy = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)
-            && policy.on_timeout != OnTimeout::PostCopy;
-        match EngineChoice::new(machine, &candidate, policy.engine, is_plain_precopy) {
-            EngineChoice::PreRestore(_) => {
-                // Drop the blockers that only CRIU has.
-                blockers.retain(|blocker| blocks(blocker, policy.engine))
-            }
-            EngineChoice::Unsupported(cause) if requires_pre_restore => return Err(cause),
-            EngineChoice::Unsupported(_) | EngineChoice::Criu => {}
+    // Inspect the task for pre-restore only if the outcome matters.
+    if !requires_pre_restore && !blockers.iter().any(Blocker::only_blocks_criu) {
+        return Ok(blockers);
+    }
+
+    // Pre-restore supports only pre-copy, without a switch to post-copy.
+    let is_plain_precopy = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)
+        && policy.on_timeout != OnTimeout::PostCopy;
+    match EngineChoice::new(machine, candidate, policy.engine, is_plain_precopy) {
+        EngineChoice::PreRestore(_) => {
+            blockers.retain(|blocker| blocks_engine(blocker, policy.engine))
         }
+        EngineChoice::Unsupported(cause) if requires_pre_restore => return Err(cause),
+        EngineChoice::Unsupported(_) | EngineChoice::Criu => {}
     }
     Ok(blockers)
 }
@@ -284,8 +303,8 @@ mod tests {
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
 
-        let results =
-            [0, 14, 16, 18].map(|seconds| schedule.record(&blockers, start + seconds * TICK));
+        let results = [0, 14, 16, 18]
+            .map(|seconds| schedule.record_blockers(&blockers, start + seconds * TICK));
 
         let migratable = Some(Migratability::Migratable);
         let blocked = Some(Migratability::Blocked(summarize(&blockers)));
@@ -298,7 +317,7 @@ mod tests {
         let blocker = [Blocker::OpenTwice { path: "/pipe".into() }];
         let mut schedule = Schedule::new(now);
         let mut check = |is_blocked: bool| {
-            let result = schedule.record(&blocker[..usize::from(is_blocked)], now);
+            let result = schedule.record_blockers(&blocker[..usize::from(is_blocked)], now);
             (
                 result.map(|result| result != Migratability::Migratable),
                 (schedule.due - now).as_secs(),

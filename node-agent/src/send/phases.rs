@@ -97,7 +97,7 @@ impl OutgoingTransfer<'_> {
 
             // The task runs again. Pre-copy continues under its bandwidth limit, and without the
             // I/O limits that the thaw has restored.
-            self.stream.outbox.restore_limit();
+            self.stream.outbox.restore_bandwidth_limit();
             lift_io_limits(&self.source.machine, self.id);
             timeout_spent = began.elapsed();
         };
@@ -126,7 +126,7 @@ impl OutgoingTransfer<'_> {
 
     fn transient_blockers(&self) -> TransientBlockers {
         let waits = waits_for_blockers(self.request.migration.as_ref());
-        let execs = waits.then(|| ExecEviction::new(&self.source.execs, self.id));
+        let execs = waits.then(|| ExecEviction::new(&self.source.exec_deadlines, self.id));
         TransientBlockers::new(
             &self.candidate,
             &self.source.node,
@@ -161,7 +161,7 @@ impl OutgoingTransfer<'_> {
             engine: remaining.engine,
             trees: remaining.trees,
             throttle: throttle.clone(),
-            converge: PrecopyController::new(policy, source.history.bandwidth(&request.to)),
+            controller: PrecopyController::new(policy, source.history.bandwidth(&request.to)),
             reporter,
             cancel: self.cancel.clone(),
             blockers,
@@ -173,8 +173,8 @@ impl OutgoingTransfer<'_> {
     }
 
     /// Copies memory and files while the task runs. Returns what is left to send in the freeze, and
-    /// gives `precopy`'s blockers back. Can be canceled at any time, and fills in `stats` even
-    /// then.
+    /// the state of the wait for a moment without blockers. Can be canceled at any time, and fills
+    /// in `stats` even then.
     async fn run_precopy(
         &self,
         mut precopy: Precopy,
@@ -187,7 +187,7 @@ impl OutgoingTransfer<'_> {
         // The state moves to a blocking thread, and comes back whatever the result.
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
         let fixed_freeze_cost = precopy.fixed_freeze_cost();
-        let Precopy { mut engine, trees, rounds, throttle_percent, converge, blockers, .. } =
+        let Precopy { mut engine, trees, rounds, throttle_percent, controller, blockers, .. } =
             precopy;
         stats.rounds = rounds;
         stats.throttle_percent = throttle_percent;
@@ -199,14 +199,14 @@ impl OutgoingTransfer<'_> {
         }
 
         if !stats.rounds.is_empty() {
-            self.source.history.record_bandwidth(&self.request.to, converge.bandwidth());
+            self.source.history.record_bandwidth(&self.request.to, controller.bandwidth());
         }
 
         // Post-copy sends memory after the task has resumed on the target. Set the threshold so
         // that it is used only if more memory remains than fits into the downtime budget.
         let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
         if is_postcopy && let Engine::Criu(criu) = &mut engine {
-            criu.postcopy_threshold_bytes = Some(converge.budget_bytes(fixed_freeze_cost));
+            criu.postcopy_threshold_bytes = Some(controller.budget_bytes(fixed_freeze_cost));
         }
 
         Ok((RemainingState { engine, trees }, blockers))

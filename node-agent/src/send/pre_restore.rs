@@ -42,7 +42,7 @@ pub(super) fn open_source(machine: &Machine, candidate: &DumpCandidate) -> Resul
     ensure!(tracking != DirtyTracking::None, Error::from(Unsupported::Mode));
 
     let mut specs = BTreeMap::new();
-    for DumpCandidate { member, spec, .. } in candidate.all() {
+    for DumpCandidate { member, spec, .. } in candidate.with_sidecars() {
         let bundle = machine.bundle(member)?;
         ensure!(
             spec.shares != Some(SharedNamespaces::Processes),

@@ -9,7 +9,7 @@
 //! task's original CPU quota. If it succeeds, the task stays throttled, and the freeze restores the
 //! quota.
 //!
-//! The *controller* (`converge`) makes the decisions. The *engine* copies the memory, and is either
+//! The *controller* makes the decisions. The *engine* copies the memory, and is either
 //! CRIU or *pre-restore*, which builds the task's processes on the target during the rounds. If
 //! pre-restore turns out not to support the task, CRIU takes over.
 
@@ -61,7 +61,7 @@ pub(super) struct Precopy {
     pub(super) engine: Engine,
     pub(super) trees: FileSender,
     pub(super) throttle: Throttle,
-    pub(super) converge: PrecopyController,
+    pub(super) controller: PrecopyController,
     /// `None` when taking a checkpoint, which reports no progress.
     pub(super) reporter: Option<ProgressReporter>,
     pub(super) cancel: CancellationToken,
@@ -76,7 +76,7 @@ pub(super) struct Precopy {
 /// Timestamps and measurements of the last pre-copy round.
 struct RoundState {
     began: Instant,
-    scanned: Option<Instant>,
+    last_scan_at: Option<Instant>,
     /// The measurements behind the last decision on whether pre-copy has converged. A completed
     /// round updates the amounts sent.
     measured: RoundMeasurement,
@@ -106,12 +106,11 @@ impl Precopy {
             reporter.report_start(self.round_number());
         }
 
-        // Ask the target what it already has of each volume, so that the rounds skip those blocks.
-        self.trees.volumes.resync(&self.stream)?;
-        self.send_logs()?;
+        self.trees.volumes.skip_blocks_on_target(&self.stream)?;
+        self.send_container_logs()?;
         let mut state = RoundState {
             began: Instant::now(),
-            scanned: None,
+            last_scan_at: None,
             measured: RoundMeasurement::default(),
             converged: false,
         };
@@ -169,7 +168,7 @@ impl Precopy {
         // keep the target up to date meanwhile if the migration's mode has pre-copy rounds.
         if self.should_postpone_freeze(state)? {
             let pause = self.blockers.pause();
-            if self.converge.is_precopy() {
+            if self.controller.is_precopy() {
                 self.run_round_and_pause(state, pause)?;
             } else {
                 self.sleep(pause)?;
@@ -197,7 +196,7 @@ impl Precopy {
                 break;
             }
 
-            let (memory_bytes, files) = self.pending()?;
+            let (memory_bytes, files) = self.scan_for_changes()?;
             let is_unchanged = memory_bytes == 0 && files.read_bytes == 0 && files.send_bytes == 0;
             if is_unchanged && state.began.elapsed() < BRIEF_PRECOPY {
                 break;
@@ -213,12 +212,12 @@ impl Precopy {
     }
 
     fn fall_back(&mut self, cause: &anyhow::Error) -> Result<()> {
-        self.converge.start_over();
+        self.controller.start_over();
         self.engine.fall_back(cause)
     }
 
     fn should_postpone_freeze(&mut self, state: &RoundState) -> Result<bool> {
-        let is_late = state.began.elapsed() >= self.converge.timeout();
+        let is_late = state.began.elapsed() >= self.controller.timeout();
         self.blockers.should_wait(
             self.engine.kind(),
             is_late || is_urgent(&self.source, self.migration_id()),
@@ -227,7 +226,7 @@ impl Precopy {
 
     /// Sends the container logs. They are sent before the freeze even without pre-copy rounds,
     /// because copying them doesn't slow the task down.
-    fn send_logs(&mut self) -> Result<()> {
+    fn send_container_logs(&mut self) -> Result<()> {
         let number = self.round_number();
         let migration = self.migration_id();
         let source = &self.source;
@@ -240,9 +239,9 @@ impl Precopy {
     /// the freeze), and reports the decision.
     fn scan_and_decide(&mut self, state: &mut RoundState) -> Result<PrecopyDecision> {
         let now = Instant::now();
-        let (memory_bytes, files) = self.pending()?;
+        let (memory_bytes, files) = self.scan_for_changes()?;
         let pending_bytes = memory_bytes.saturating_add(files.send_bytes);
-        let previous_scan = state.scanned.replace(now);
+        let previous_scan = state.last_scan_at.replace(now);
         let measured = RoundMeasurement {
             elapsed: state.began.elapsed(),
             memory_bytes,
@@ -261,7 +260,7 @@ impl Precopy {
         }
 
         let decision =
-            self.converge.next(&measured, freeze_instruction(&self.source, self.migration_id()));
+            self.controller.next(&measured, freeze_instruction(&self.source, self.migration_id()));
         state.measured = measured;
         state.converged = decision.converged;
         tracing::debug!(?measured, ?decision, "pre-copy decision");
@@ -297,11 +296,11 @@ impl Precopy {
 
     /// Returns the amount of changed memory and files, or zero if the migration mode has no
     /// pre-copy rounds.
-    fn pending(&mut self) -> Result<(u64, FileMeasurement)> {
-        if !self.converge.is_precopy() {
+    fn scan_for_changes(&mut self) -> Result<(u64, FileMeasurement)> {
+        if !self.controller.is_precopy() {
             return Ok((0, FileMeasurement::default()));
         }
-        // A snapshot for the replica may have restored them.
+        // A snapshot for the replica may have restored the task's I/O limits.
         lift_io_limits(&self.source.machine, &self.id);
         let memory_bytes = self.engine.scan()?;
         Ok((memory_bytes, self.trees.scan()?))
@@ -331,7 +330,7 @@ impl Precopy {
         // Content is counted before compression, and link bytes as they are sent.
         let link_bytes_before = self.stream.outbox.sent().total();
         let content_bytes_before = self.stream.outbox.content();
-        let timeout_at = state.began + self.converge.timeout();
+        let timeout_at = state.began + self.controller.timeout();
         let should_continue = self.continue_until(timeout_at);
 
         self.send_changes(number, &should_continue)?;
@@ -394,7 +393,7 @@ impl Precopy {
     /// Sends the changed memory. Falls back to CRIU if pre-restore turns out not to support the
     /// task.
     fn send_memory(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
-        let part_bytes = self.converge.effective_bandwidth() / DEADLINE_CHECKS_PER_SECOND;
+        let part_bytes = self.controller.effective_bandwidth() / DEADLINE_CHECKS_PER_SECOND;
         let scaler = self.migration.as_ref().map(|migration| StreamScaler {
             machine: &self.source.machine,
             migration,
@@ -422,9 +421,9 @@ impl Precopy {
     ) -> Result<bool> {
         // Wait for the pages on the parallel connections first. Otherwise the next round's copy of
         // a page could overtake this round's.
-        self.stream.outbox.block_on(self.stream.flush(number))??;
+        self.stream.outbox.block_on(self.stream.flush_memory_streams(number))??;
 
-        let cancel_at = self.converge.cancels_on_timeout().then_some(timeout_at);
+        let cancel_at = self.controller.cancels_on_timeout().then_some(timeout_at);
         if cancel_at.is_some_and(|cancel_at| Instant::now() >= cancel_at) {
             return Ok(false);
         }
@@ -437,7 +436,7 @@ impl Precopy {
 
         // Mark the round's end on the main stream, which the target acknowledges.
         self.stream.outbox.put(OutboxItem::round(number))?;
-        self.wait_stored(number, cancel_at)
+        self.wait_for_round_ack(number, cancel_at)
     }
 
     /// Sends the file trees, in which a pre-restore mounts and maps from its first update on.
@@ -453,14 +452,14 @@ impl Precopy {
     /// Waits, without a deadline, until the target has stored all that was sent on the main stream.
     fn sync_with_target(&mut self, round: u32) -> Result<()> {
         self.stream.outbox.put(OutboxItem::round(round))?;
-        self.wait_stored(round, None).map(drop)
+        self.wait_for_round_ack(round, None).map(drop)
     }
 
     /// Handles a timeout in the middle of a pre-copy round. Fails unless pre-copy had converged, in
     /// which case the remaining data is small enough to send during the freeze.
     fn fail_unless_converged(&self, state: &RoundState) -> Result<()> {
         let measured = RoundMeasurement { elapsed: state.began.elapsed(), ..state.measured };
-        ensure!(state.converged, "{}", self.converge.not_converged_message(&measured));
+        ensure!(state.converged, "{}", self.controller.not_converged_message(&measured));
         Ok(())
     }
 
@@ -471,15 +470,15 @@ impl Precopy {
     /// Waits until the migration's target acknowledges that it has stored a pre-copy round. Returns
     /// `false` if `deadline` passes first. If the target reports that its pre-restore has failed,
     /// falls back to CRIU.
-    fn wait_stored(&mut self, number: u32, deadline: Option<Instant>) -> Result<bool> {
+    fn wait_for_round_ack(&mut self, number: u32, deadline: Option<Instant>) -> Result<bool> {
         let mut assignment = self.source.node.watch_assignment();
-        let stored = self.stream.outbox.block_on(async {
-            let mut stored = std::pin::pin!(self.stream.stored());
+        let ack_or_timeout = self.stream.outbox.block_on(async {
+            let mut next_ack = std::pin::pin!(self.stream.next_round_ack());
             loop {
                 tokio::select! {
                     // Cancel-safe: if the deadline ends the wait, the acknowledgment is no longer
                     // needed.
-                    stored = &mut stored => break stored.map(Some),
+                    ack = &mut next_ack => break ack.map(Some),
                     () = sleep_until(deadline) => break Ok(None),
                     // If the leader now demands the freeze, send what is queued at full speed. The
                     // loop keeps waiting for the target.
@@ -492,14 +491,14 @@ impl Precopy {
                 }
             }
         })??;
-        let Some(stored) = stored else { return Ok(false) };
+        let Some(ack) = ack_or_timeout else { return Ok(false) };
 
         ensure!(
-            stored.round == number,
+            ack.round == number,
             "the target acknowledged round {}, expected {number}",
-            stored.round
+            ack.round
         );
-        if let Some(failure) = stored.pre_restore_failure {
+        if let Some(failure) = ack.pre_restore_failure {
             self.fall_back(&anyhow!(failure))?;
         }
 

@@ -11,7 +11,7 @@ use dray_model::migration::MigrationParams;
 
 use super::MigrationSource;
 use super::history::MigrationHistory;
-use super::task::{DumpCandidate, blocks, ensure_no_blockers};
+use super::task::{DumpCandidate, blocks_engine, ensure_no_blockers};
 use super::throttle::lift_throttle;
 use crate::instance::lift_io_limits;
 use crate::machine::Machine;
@@ -35,7 +35,11 @@ pub(super) async fn preflight(
         is_checkpoint: migration.is_none(),
         history: source.history.clone(),
         assignment: source.node.assignment(),
-        lowered_limit: if migration.is_some() { source.check_lowered_limits(id)? } else { None },
+        lowered_limit_blocker: if migration.is_some() {
+            source.check_lowered_limits(id)?
+        } else {
+            None
+        },
     };
     source.machine.blocking_for(id, move |machine, id| check.run(machine, id)).await
 }
@@ -47,7 +51,7 @@ struct Preflight {
     is_checkpoint: bool,
     history: MigrationHistory,
     assignment: Arc<Assignment>,
-    lowered_limit: Option<Blocker>,
+    lowered_limit_blocker: Option<Blocker>,
 }
 
 impl Preflight {
@@ -56,7 +60,7 @@ impl Preflight {
     fn run(self, machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
         let params = self.params;
         let mut candidate = DumpCandidate::inspect(machine, id)?;
-        candidate.configure(params);
+        candidate.set_dump_options(params);
         if self.is_checkpoint {
             // A migration pre-copies large deleted files and huge pages. A checkpoint leaves them
             // to CRIU, so count them with the *ghost files*: the deleted files whose contents
@@ -69,8 +73,26 @@ impl Preflight {
 
         // Clear leftovers of an earlier dump before the free space is measured.
         candidate.clear_dumps()?;
+        ensure_no_blockers(&self.into_blockers(machine, id, &candidate)?)?;
+
+        lift_throttle(machine, id)?;
+        // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
+        // canceled.
+        lift_io_limits(machine, id);
+        Ok(candidate)
+    }
+
+    /// Returns the blockers that make this transfer fail before it starts.
+    fn into_blockers(
+        self,
+        machine: &Machine,
+        id: &InstanceId,
+        candidate: &DumpCandidate,
+    ) -> Result<Vec<Blocker>> {
+        let params = self.params;
         let mut blockers = candidate.blockers(machine, params)?;
-        blockers.extend(self.lowered_limit);
+        blockers.extend(self.lowered_limit_blocker);
+
         if self.waits_for_blockers {
             // A blocker with a timeout is transient, and pre-copy waits for it to go away.
             blockers.retain(|blocker| blocker.timeout().is_none());
@@ -80,14 +102,9 @@ impl Preflight {
             let too_slow = self.history.check_freeze(&id.task, &candidate.report.counts, limit_ms);
             blockers.extend(too_slow);
         }
-        // Some blockers apply only to CRIU, and don't count if pre-restore may be used.
-        blockers.retain(|blocker| blocks(blocker, params.engine));
-        ensure_no_blockers(&blockers)?;
 
-        lift_throttle(machine, id)?;
-        // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
-        // canceled.
-        lift_io_limits(machine, id);
-        Ok(candidate)
+        // Some blockers apply only to CRIU, and don't count if pre-restore may be used.
+        blockers.retain(|blocker| blocks_engine(blocker, params.engine));
+        Ok(blockers)
     }
 }

@@ -55,7 +55,7 @@ pub(super) async fn send_final_state(
 
     // Wait for the transfers of files and memory that began with the dump.
     let SentFiles { trees, volumes, began_us: files_began_us, took: files_took } =
-        join_worker(&mut dumped.trees).await??;
+        join_worker(&mut dumped.file_transfer).await??;
     let memory_bytes = join_worker(&mut dumped.processes.memory)
         .await?
         .context("failed to send the remaining memory")?;
@@ -71,8 +71,8 @@ pub(super) async fn send_final_state(
     let final_archives = FinalArchives {
         outbox: stream.outbox.clone(),
         metadata,
-        dumps: dump_archives(candidate, dumped.processes.engine),
-        volumes,
+        image_dirs: dump_archives(candidate, dumped.processes.engine),
+        volume_freeze_guards: volumes,
         trees,
         with_checksums: candidate.spec.checksums,
     };
@@ -90,7 +90,7 @@ pub(super) async fn send_final_state(
     // the frozen task. If the migration has already been decided, `source.frozen` has no entry for
     // the task, so `edit` drops the guards, which thaws the volumes.
     source.frozen.edit(id, |container| container.volumes = freeze_guards);
-    stream.received().await?;
+    stream.wait_until_received().await?;
     volume_sender.confirm();
 
     let mut steps = dump_steps(&dumped);
@@ -122,7 +122,7 @@ fn transfer_stats(
         bytes,
         volume_bytes: stream.outbox.volume_bytes(),
         files_renumbered: stream.renumbers_files,
-        frozen_bytes: bytes.total().saturating_sub(dumped.sent_before),
+        frozen_bytes: bytes.total().saturating_sub(dumped.bytes_before_freeze),
         memory_bytes: memory_bytes + dumped.processes.image_bytes,
         engine: Some(dumped.processes.engine),
         engine_reason: dumped.processes.engine_reason,
@@ -134,9 +134,9 @@ fn transfer_stats(
 struct FinalArchives {
     outbox: Outbox,
     metadata: TaskMetadata,
-    dumps: Vec<(Archive, PathBuf)>,
-    /// The volumes, if they are frozen already.
-    volumes: Option<Vec<VolumeFreezeGuard>>,
+    image_dirs: Vec<(Archive, PathBuf)>,
+    /// `None` unless the volumes are frozen already.
+    volume_freeze_guards: Option<Vec<VolumeFreezeGuard>>,
     trees: FileSender,
     with_checksums: bool,
 }
@@ -153,24 +153,24 @@ impl FinalArchives {
         machine.failpoint_blocking("source-sending")?;
 
         let mut has_new_links = false;
-        for (archive, dump) in &self.dumps {
+        for (archive, image_dir) in &self.image_dirs {
             // No process of the task writes to CRIU's images.
             let writer_pids = [];
-            trees::send(&self.outbox, archive, &mut Tree::open(dump)?, &writer_pids)?;
-            has_new_links |= has_link_remaps(dump)?;
+            trees::send(&self.outbox, archive, &mut Tree::open(image_dir)?, &writer_pids)?;
+            has_new_links |= has_link_remaps(image_dir)?;
         }
 
         if has_new_links {
             // CRIU created links to open but deleted files, so the file trees have changed. The
             // volumes may have too, so they are thawed here, and frozen and sent again below.
-            drop(self.volumes.take());
-            self.trees.send_frozen()?;
+            drop(self.volume_freeze_guards.take());
+            self.trees.send_remaining_files()?;
         }
 
         // Volumes that are frozen have been sent completely. Otherwise freeze and send them now.
-        let freeze_guards = match self.volumes {
+        let freeze_guards = match self.volume_freeze_guards {
             Some(guards) => guards,
-            None => self.trees.finish_volumes()?,
+            None => self.trees.freeze_and_send_volumes()?,
         };
         if self.with_checksums {
             self.trees.send_checksums(&freeze_guards)?;
@@ -189,8 +189,9 @@ fn is_connection_list_stale(CompletedDump { processes, .. }: &CompletedDump) -> 
 
 /// A pre-restore has files to send only for `verify: contents`.
 fn dump_archives(candidate: &DumpCandidate, engine: MigrationEngine) -> Vec<(Archive, PathBuf)> {
-    let with_files =
-        candidate.all().filter(|one| engine == MigrationEngine::Criu || one.spec.checksums);
+    let with_files = candidate
+        .with_sidecars()
+        .filter(|one| engine == MigrationEngine::Criu || one.spec.checksums);
     with_files
         .map(|one| {
             (
@@ -222,7 +223,7 @@ fn spawn_totals_reader(
     candidate: &DumpCandidate,
 ) -> JoinHandle<BTreeMap<u32, Totals>> {
     let machine = machine.clone();
-    let members: Vec<_> = candidate.all().map(|one| one.member.clone()).collect();
+    let members: Vec<_> = candidate.with_sidecars().map(|one| one.member.clone()).collect();
     spawn_blocking(move || {
         let links = Links::read();
         members

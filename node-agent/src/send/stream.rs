@@ -190,7 +190,7 @@ impl MigrationStream {
     /// Waits until the migration's target has stored all memory pages sent on the parallel
     /// connections. Newer copies of those pages may be sent only after this returns, because they
     /// could otherwise overtake the older ones.
-    pub(super) async fn flush(&self, number: u32) -> Result<()> {
+    pub(super) async fn flush_memory_streams(&self, number: u32) -> Result<()> {
         let mut streams = self.memory_streams.lock().await;
         for stream in streams.iter() {
             let sent = stream.items.send(OutboxItem::round(number)).await;
@@ -212,14 +212,14 @@ impl MigrationStream {
     }
 
     /// Closes the parallel connections for memory pages, so that all further data is sent in order
-    /// on the migration's main connection. Call [`MigrationStream::flush`] first.
+    /// on the migration's main connection. Call [`MigrationStream::flush_memory_streams`] first.
     pub(super) async fn close_memory_streams(&self) {
         self.outbox.close_memory_streams();
         self.memory_streams.lock().await.clear();
     }
 
     /// Waits until the target acknowledges a pre-copy round.
-    pub(super) async fn stored(&self) -> Result<MigrateStored> {
+    pub(super) async fn next_round_ack(&self) -> Result<MigrateStored> {
         match self.next_response().await? {
             ResponseMessage::Stored(stored) => Ok(stored),
             ResponseMessage::Received(_)
@@ -259,7 +259,7 @@ impl MigrationStream {
     }
 
     /// Waits until the migration's target confirms that it has received all of the task's state.
-    pub(super) async fn received(&self) -> Result<()> {
+    pub(super) async fn wait_until_received(&self) -> Result<()> {
         while !matches!(self.next_response().await?, ResponseMessage::Received(_)) {}
         Ok(())
     }

@@ -61,7 +61,7 @@ impl DumpCandidate {
     pub(crate) fn inspect(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
         let mut main = DumpCandidate::inspect_with(machine, id, inspect)?;
 
-        let members: Vec<_> = main.all().map(|one| &one.member).collect();
+        let members: Vec<_> = main.with_sidecars().map(|one| &one.member).collect();
         main.files = TaskFiles::inspect(machine, id, &members)?;
         for spec in main.sidecars.iter_mut().map(|one| &mut one.spec).chain([&mut main.spec]) {
             spec.stable_devices.clone_from(&main.files.stable_devices);
@@ -86,11 +86,10 @@ impl DumpCandidate {
             return Ok(main);
         }
 
-        // With several containers, each blocker must say which container it is in. `add` labels the
-        // blockers with the name, so take the main container's report out, and add it back like
-        // those of the sidecars.
+        // With several containers, each blocker must say which container it is in. That includes
+        // the main container's, so its report is taken out and added back.
         let main_report = std::mem::take(&mut main.report);
-        main.report.add(&main.member.name, main_report);
+        main.report.add_labeled(&main.member.name, main_report);
         for member in sidecar_members {
             let mut sidecar = DumpCandidate::inspect_container(machine, member, check)
                 .map_err(|error| member.error_context(error))?;
@@ -101,7 +100,7 @@ impl DumpCandidate {
             } else {
                 SharedNamespaces::Network
             });
-            main.report.add(&member.name, sidecar.report.clone());
+            main.report.add_labeled(&member.name, sidecar.report.clone());
             main.sidecars.push(sidecar);
         }
 
@@ -140,7 +139,7 @@ impl DumpCandidate {
             let mounts = candidate.host_mounts(machine, &container.host_paths)?;
             candidate.shared_mounts = mounts.keys().cloned().collect();
             let mut blockers = confirm_shared_locks(&candidate.spec, &candidate.shared_mounts)?;
-            blockers.extend(candidate.replaced_shares(machine, &mounts)?);
+            blockers.extend(candidate.replaced_share_blockers(machine, &mounts)?);
             self.report.blockers.extend(blockers);
         }
 
@@ -175,7 +174,7 @@ impl DumpCandidate {
 
     /// Finds the paths where the container has another share than its node, by which targets are
     /// chosen.
-    fn replaced_shares(
+    fn replaced_share_blockers(
         &self,
         machine: &Machine,
         mounts: &BTreeMap<PathBuf, String>,
@@ -194,7 +193,7 @@ impl DumpCandidate {
     }
 
     /// Iterates over this container and its sidecars.
-    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = &DumpCandidate> {
+    pub(super) fn with_sidecars(&self) -> impl DoubleEndedIterator<Item = &DumpCandidate> {
         [self].into_iter().chain(&self.sidecars)
     }
 
@@ -204,21 +203,24 @@ impl DumpCandidate {
         if self.sidecars.is_empty() {
             return Ok(None);
         }
-        Ok(find_shared_open_file(self.all().map(|one| &one.spec.freezer))?)
+        Ok(find_shared_open_file(self.with_sidecars().map(|one| &one.spec.freezer))?)
     }
 
     /// Returns whether a Unix socket connects two of the task's containers.
     pub(super) fn has_cross_container_socket(&self) -> Result<bool> {
         Ok(!self.sidecars.is_empty()
-            && have_unix_connection(self.spec.init, self.all().map(|one| &one.spec.freezer))?)
+            && have_unix_connection(
+                self.spec.init,
+                self.with_sidecars().map(|one| &one.spec.freezer),
+            )?)
     }
 
     /// Applies a transfer's parameters to the dumps of all of the task's containers.
-    pub(super) fn configure(&mut self, params: MigrationParams) {
+    pub(super) fn set_dump_options(&mut self, params: MigrationParams) {
         self.spec.checksums = params.verify == Verification::Contents;
         self.spec.max_downtime = params.max_downtime_ms.map(Duration::from_millis);
         for sidecar in &mut self.sidecars {
-            sidecar.configure(params);
+            sidecar.set_dump_options(params);
         }
     }
 
@@ -235,7 +237,7 @@ impl DumpCandidate {
 
     /// Creates an empty directory for each container's CRIU images.
     pub(super) fn clear_dumps(&self) -> Result<()> {
-        for one in self.all() {
+        for one in self.with_sidecars() {
             recreate_dir(&one.spec.images)?;
         }
         Ok(())
@@ -306,7 +308,7 @@ impl DumpCandidate {
         let needs = TargetRequirements {
             // Files on a tmpfs take memory too.
             memory_bytes: inspected.memory_bytes.saturating_add(self.files.tmpfs_bytes),
-            checkpoint_bytes: checkpoint_bytes(&self.report, params.dirty_tracking),
+            checkpoint_bytes: criu_image_bytes(&self.report, params.dirty_tracking),
             first_id: machine.config.first_id,
             ..inspected
         };
@@ -330,7 +332,7 @@ impl DumpCandidate {
     /// Returns whether a quick inspection of the running containers finds nothing that prevents
     /// migration. Repeated before the freeze, because the task may have changed during pre-copy.
     pub(super) fn seems_migratable(&self) -> bool {
-        self.all().all(|DumpCandidate { spec, .. }| {
+        self.with_sidecars().all(|DumpCandidate { spec, .. }| {
             quick_inspect(spec.init, &spec.freezer, &spec.mounts)
                 .is_ok_and(|report| report.blockers.is_empty())
         })
@@ -349,7 +351,7 @@ impl DumpCandidate {
 
     /// Returns whether the copy of a container is known not to fit its memory limit right now.
     pub(super) fn is_over_memory_limit(&self) -> bool {
-        self.all()
+        self.with_sidecars()
             .any(|one| matches!(check_memory_limit(one.spec.init, &one.spec.freezer), Ok(Some(_))))
     }
 
@@ -358,19 +360,19 @@ impl DumpCandidate {
     pub(super) fn current_blockers(&self, is_thorough: bool) -> Result<Vec<Blocker>> {
         let check: Check = if is_thorough { inspect } else { confirm_blockers };
         let mut all = PreflightReport::default();
-        for DumpCandidate { spec, member, .. } in self.all() {
+        for DumpCandidate { spec, member, .. } in self.with_sidecars() {
             let report = check(spec.init, &spec.freezer, &spec.mounts)?;
             if self.sidecars.is_empty() {
                 return Ok(report.blockers);
             }
-            all.add(&member.name, report);
+            all.add_labeled(&member.name, report);
         }
         Ok(all.blockers)
     }
 
     /// Fails if the frozen containers hold a lock that other nodes can see.
     pub(super) fn check_shared_locks(&self) -> Result<()> {
-        for one in self.all() {
+        for one in self.with_sidecars() {
             ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?)?;
         }
         Ok(())
@@ -378,7 +380,7 @@ impl DumpCandidate {
 
     /// Fails if the task has overwritten a mapped file since its inspection.
     pub(super) fn check_mapped_files(&self, machine: &Machine) -> Result<()> {
-        for one in self.all() {
+        for one in self.with_sidecars() {
             let blocker =
                 find_overwritten_mapping(&one.spec, &machine.bundle(&one.member)?.upper_dir())?;
             ensure_no_blockers(blocker.as_slice())?;
@@ -401,7 +403,7 @@ impl DumpCandidate {
     }
 
     fn check_each(&self, find_blockers: impl Fn(&DumpSpec) -> Result<Vec<Blocker>>) -> Result<()> {
-        for one in self.all() {
+        for one in self.with_sidecars() {
             find_blockers(&one.spec)
                 .and_then(|blockers| ensure_no_blockers(&blockers))
                 .map_err(|error| one.member.error_context(error))?;
@@ -415,7 +417,7 @@ impl DumpCandidate {
         machine: &Machine,
         params: MigrationParams,
     ) -> Result<Vec<Blocker>> {
-        let needed = checkpoint_bytes(&self.report, params.dirty_tracking);
+        let needed = criu_image_bytes(&self.report, params.dirty_tracking);
         let available = dump_free_bytes(machine)?;
         let no_space =
             (needed > available).then_some(Blocker::SourceRunDirFull { needed, available });
@@ -433,12 +435,12 @@ fn dangling_watches(
     layers.push(bundle.upper_dir());
 
     let view = MountView::of(spec.init)?;
-    let paths = watches::dangling(&view.root(), &layers, &spec.freezer.pids()?)?;
+    let paths = watches::dangling_symlinks(&view.root(), &layers, &spec.freezer.pids()?)?;
     Ok(paths.into_iter().map(|path| Blocker::DanglingWatch { path }).collect())
 }
 
 /// Returns whether a blocker applies to an engine.
-pub(crate) fn blocks(blocker: &Blocker, engine: MigrationEngine) -> bool {
+pub(crate) fn blocks_engine(blocker: &Blocker, engine: MigrationEngine) -> bool {
     engine == MigrationEngine::Criu || !blocker.only_blocks_criu()
 }
 
@@ -450,7 +452,7 @@ pub(super) fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
 
 /// Estimates the size of a task's CRIU images: the memory that the node agent doesn't transfer
 /// itself, plus a per-process overhead.
-fn checkpoint_bytes(report: &PreflightReport, dirty_tracking: DirtyTracking) -> u64 {
+fn criu_image_bytes(report: &PreflightReport, dirty_tracking: DirtyTracking) -> u64 {
     let memory = match dirty_tracking {
         DirtyTracking::WriteProtect | DirtyTracking::SoftDirty => 0,
         DirtyTracking::None => report.resident_bytes + report.huge_bytes + report.deleted_bytes,
@@ -475,11 +477,11 @@ mod tests {
         };
 
         assert_eq!(
-            checkpoint_bytes(&report, DirtyTracking::WriteProtect),
+            criu_image_bytes(&report, DirtyTracking::WriteProtect),
             300 + 2 * PER_PROCESS_IMAGE_BYTES
         );
         assert_eq!(
-            checkpoint_bytes(&report, DirtyTracking::None),
+            criu_image_bytes(&report, DirtyTracking::None),
             (1 << 30) + 370 + 2 * PER_PROCESS_IMAGE_BYTES
         );
     }

@@ -13,7 +13,7 @@ use dray_runtime::Adopted;
 
 use super::frozen::{self, FrozenContainer};
 use super::{MigrationSource, lift_throttle};
-use crate::instance::{InstanceContainer, active_containers, live, remove_dump};
+use crate::instance::{InstanceContainer, active_containers, live_container, remove_dump};
 use crate::machine::Machine;
 
 /// Timeout for a CRIU process started by a previous agent to detach from a container.
@@ -87,7 +87,7 @@ pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
             container.resume()?;
         }
     }
-    live(machine, id)?.0.resume()?;
+    live_container(machine, id)?.0.resume()?;
     Ok(())
 }
 

@@ -15,7 +15,8 @@ use dray_runtime::{Cgroup, CpuQuota};
 use super::MigrationSource;
 use crate::files::{read_json, write_json};
 use crate::instance::{
-    ContainerName, InstanceContainer, active_containers, restore_io_limits, restore_limits,
+    ContainerName, InstanceContainer, active_containers, restore_cpu_and_memory_limits,
+    restore_io_limits,
 };
 use crate::machine::Machine;
 use crate::transfer::clock::micros;
@@ -104,7 +105,7 @@ pub(super) async fn unthrottle(source: &MigrationSource, id: &InstanceId) {
 /// process or a failed migration changed them. Idempotent.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     restore_io_limits(machine, id);
-    restore_limits(machine, id);
+    restore_cpu_and_memory_limits(machine, id);
     let members = active_containers(machine, id)?;
     for member in members.iter().rev() {
         lift(&file(machine, member), &machine.cgroup(member))?;

@@ -31,7 +31,7 @@ use crate::machine::{blocking, spawn_blocking};
 use crate::rpc::{self, ResponseSender};
 use crate::storage::checkpoint::{
     CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter,
-    describe, ensure_chain, refresh,
+    digest_file, ensure_chain_local, rescan_store,
 };
 use crate::transfer::clock::micros;
 
@@ -94,14 +94,15 @@ impl CheckpointJob<'_> {
         // A checkpoint holds CRIU's images, whatever engine the workload migrates with.
         let params = MigrationParams { engine: MigrationEngine::Criu, ..params };
         let candidate = preflight(source, id, params, None).await.map_err(failed_while_running)?;
-        // A sensitive file is one that the task has locked, or has open as a database.
+        // A sensitive file is one that the task has locked, or has open as a database. Restoring
+        // such a task as a new workload can corrupt its data, so the checkpoint records the fact.
         let had_locks = candidate.files.identity.sensitive_file.is_some();
         let writer =
             self.create_file(temp_file, &candidate, params).await.map_err(failed_while_running)?;
 
         // A thread plays the migration's target, and writes what it receives to the file.
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
-        let writing = spawn_blocking(move || write(writer, messages, &responses));
+        let writing = spawn_blocking(move || write_as_target(writer, messages, &responses));
 
         let request = TransferRequest {
             params,
@@ -134,7 +135,7 @@ impl CheckpointJob<'_> {
         params: MigrationParams,
     ) -> Result<CheckpointWriter> {
         let base_files = match &self.assigned.subject.base {
-            Some(base) => ensure_chain(&self.source.checkpoints, base)
+            Some(base) => ensure_chain_local(&self.source.checkpoints, base)
                 .await
                 .with_context(|| format!("failed to load base checkpoint {base}"))?,
             None => Vec::new(),
@@ -171,7 +172,7 @@ impl CheckpointJob<'_> {
     ) -> Result<(CheckpointFile, CheckpointStats)> {
         let frozen_at_us = frozen_at_us(sent);
         let freeze_us = frozen_at_us.map_or(0, |at_us| unix_us().saturating_sub(at_us));
-        let at_ms = frozen_at_us.unwrap_or_default() / 1000;
+        let frozen_at_ms = frozen_at_us.unwrap_or_default() / 1000;
 
         let writer = writing.await.context("worker thread panicked")??;
         let stats = CheckpointStats {
@@ -187,14 +188,14 @@ impl CheckpointJob<'_> {
         self.source.machine.failpoint("checkpoint-written").await?;
 
         let finish = move |store: &CheckpointStore| {
-            writer.finish(&CheckpointTrailer { at_ms, stats })?;
-            let file = describe(&path, at_ms)?;
+            writer.finish(&CheckpointTrailer { at_ms: frozen_at_ms, stats })?;
+            let file = digest_file(&path, frozen_at_ms)?;
             store.commit(&path, &name, &file)?;
             Ok(file)
         };
         let file = self.source.checkpoints.blocking(finish).await?;
         // Add the new file to the list that this node reports to the leader.
-        refresh(&self.source.checkpoints).await;
+        rescan_store(&self.source.checkpoints).await;
 
         Ok((file, stats))
     }
@@ -232,7 +233,7 @@ fn frozen_at_us(stats: &MigrationStats) -> Option<u64> {
 
 /// Writes all messages of a migration stream to the checkpoint file, and acknowledges them as a
 /// migration's target would. Errors are also reported to the code that sends the messages.
-fn write(
+fn write_as_target(
     mut writer: CheckpointWriter,
     mut messages: CheckpointMessages,
     responses: &ResponseSender<MigrateResponse>,

@@ -12,7 +12,7 @@ use dray_migration::preflight::{Blocker, TRANSIENT_BLOCKER_TIMEOUT, summarize};
 use dray_model::spec::MigrationEngine;
 
 use super::execs::ExecEviction;
-use super::task::{DumpCandidate, blocks, ensure_no_blockers};
+use super::task::{DumpCandidate, blocks_engine, ensure_no_blockers};
 use crate::handle::NodeHandle;
 
 /// How long an `exec` command may still run once its task is ready to be frozen.
@@ -128,7 +128,7 @@ impl TransientBlockers {
             // The cheaper check is enough if the last one found nothing but forked children.
             let is_thorough = !self.found.iter().all(Blocker::is_passing_fork);
             self.found = self.candidate.current_blockers(is_thorough)?;
-            self.found.retain(|blocker| blocks(blocker, engine));
+            self.found.retain(|blocker| blocks_engine(blocker, engine));
             self.checked_at = Some(Instant::now());
         }
         Ok(())

@@ -36,18 +36,18 @@ pub(super) struct FileSender {
     freezers: Vec<Freezer>,
     outbox: Outbox,
     /// Total bytes of files read and the time that took, as of the last scan for changed files.
-    read: FileReadStats,
+    read_at_last_scan: FileReadStats,
 }
 
 impl FileSender {
     /// Opens all file trees of a task without sending anything.
     pub(super) fn open(transfer: &OutgoingTransfer<'_>) -> Result<FileSender> {
-        let OutgoingTransfer { source, id, candidate, stream, .. } = transfer;
+        let OutgoingTransfer { source, id, candidate: main, stream, .. } = transfer;
         // If the target takes over the mounts, only the logs are sent.
         let (copied_trees, volumes) = if stream.takes_mounts {
             (&[][..], VolumeSender::default())
         } else {
-            (candidate.files.trees.as_slice(), VolumeSender::open(transfer)?)
+            (main.files.trees.as_slice(), VolumeSender::open(transfer)?)
         };
 
         let mut trees = Vec::new();
@@ -61,12 +61,12 @@ impl FileSender {
         }
 
         Ok(FileSender {
-            containers: candidate.all().map(|part| part.container.clone()).collect(),
+            containers: main.with_sidecars().map(|member| member.container.clone()).collect(),
             trees,
             volumes,
-            freezers: candidate.all().map(|part| part.spec.freezer.clone()).collect(),
+            freezers: main.with_sidecars().map(|member| member.spec.freezer.clone()).collect(),
             outbox: stream.outbox.clone(),
-            read: FileReadStats::default(),
+            read_at_last_scan: FileReadStats::default(),
         })
     }
 
@@ -95,7 +95,7 @@ impl FileSender {
 
         // The trees' read counters are totals since they were opened, so subtract the totals of the
         // previous scan.
-        let previous_read = std::mem::replace(&mut self.read, total_read);
+        let previous_read = std::mem::replace(&mut self.read_at_last_scan, total_read);
         measurement.last_read_bytes = total_read.bytes.saturating_sub(previous_read.bytes);
         measurement.last_read_time = total_read.took.saturating_sub(previous_read.took);
 
@@ -160,7 +160,7 @@ impl FileSender {
     ///
     /// `freezing` is set if the volumes are already being frozen in the background. That is the
     /// case in a pre-restore, the migration engine that works without CRIU. If the result has no
-    /// frozen volumes, the caller must call `finish_volumes` after the dump.
+    /// frozen volumes, the caller must call [`Self::freeze_and_send_volumes`] after the dump.
     pub(super) fn finish(
         mut self,
         freezing: Option<FreezingVolumes>,
@@ -174,21 +174,21 @@ impl FileSender {
             self.volumes.send_while(&self.outbox, &|| true)?;
         }
         self.flush_logs();
-        self.send_frozen()?;
+        self.send_remaining_files()?;
 
         // A pre-restore runs no CRIU that could write to the volumes, so there is no dump to wait
-        // for. The guards of the background freeze keep the volumes frozen until `finish_volumes`
-        // has its own.
+        // for. The guards of the background freeze keep the volumes frozen until
+        // `freeze_and_send_volumes` has its own.
         if let Some(freezing) = freezing {
             let _guards = Handle::current().block_on(freezing)??;
-            let volumes = Some(self.finish_volumes()?);
+            let volumes = Some(self.freeze_and_send_volumes()?);
             return Ok(SentFiles { trees: self, volumes, began_us, took: started.elapsed() });
         }
 
         // CRIU can't read an inotify watch while its filesystem is being frozen, so watched volumes
         // are frozen after the dump.
         let is_watched = self.volumes.are_watched_by(&self.pids()?);
-        let mut volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
+        let mut volumes = if is_watched { None } else { Some(self.freeze_and_send_volumes()?) };
         let took = started.elapsed();
 
         // Wait briefly for the dump to end. If it doesn't, CRIU may be blocked on a frozen volume,
@@ -213,7 +213,7 @@ impl FileSender {
 
     /// Sends the frozen task's remaining file changes: those made before the freeze, and those that
     /// CRIU has made since.
-    pub(super) fn send_frozen(&mut self) -> Result<()> {
+    pub(super) fn send_remaining_files(&mut self) -> Result<()> {
         let has_writers = self.trees.iter().any(|(archive, _)| !archive.is_log());
         let tasks = if has_writers { distinct_mappers(self.pids()?) } else { Vec::new() };
 
@@ -225,7 +225,7 @@ impl FileSender {
 
     /// Freezes the volumes and sends their remaining blocks. They stay frozen until the returned
     /// guards are dropped.
-    pub(super) fn finish_volumes(&mut self) -> Result<Vec<VolumeFreezeGuard>> {
+    pub(super) fn freeze_and_send_volumes(&mut self) -> Result<Vec<VolumeFreezeGuard>> {
         self.volumes.finish(&self.outbox)
     }
 

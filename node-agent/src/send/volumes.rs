@@ -24,7 +24,7 @@ use super::outgoing::OutgoingTransfer;
 use super::stream::MigrationStream;
 use crate::instance::{notices_opens, volumes};
 use crate::machine::spawn_blocking;
-use crate::machine::volume_links::{SenderGuard, unshared};
+use crate::machine::volume_links::{SenderGuard, for_single_transfer};
 use crate::rpc::chunk_reader;
 use crate::transfer::{
     Archive, Outbox, OutboxItem, PAGE_CACHE_BYTES_MAX, PageCache, TreeChecksums,
@@ -48,7 +48,7 @@ pub(super) struct VolumeSender(Vec<Volume>);
 #[derive(Debug)]
 struct Volume {
     archive: Archive,
-    source: SenderGuard,
+    sender: SenderGuard,
     /// The volume's name, until the target has said what it has.
     name_to_resync: Option<String>,
     image: PathBuf,
@@ -72,17 +72,17 @@ impl VolumeSender {
             // If the volume is being replicated to the migration's target, use replication's
             // sender, which already knows which blocks the replica lacks. Otherwise create a sender
             // for this transfer alone, which starts tracking now.
-            let source = match local.dir_name().and_then(|dir| assignment.volumes.get(&dir)) {
+            let sender = match local.dir_name().and_then(|dir| assignment.volumes.get(&dir)) {
                 Some(VolumeAction::Send { replica_dir, .. })
                     if assignment.migrates_into(replica_dir) =>
                 {
                     local.replica_sender(machine, node, transfer.cancel)
                 }
-                _ => local.track(node).map(unshared),
+                _ => local.track(node).map(for_single_transfer),
             };
 
             tracked.push(Volume {
-                source: source
+                sender: sender
                     .with_context(|| format!("failed to track writes to volume {name}"))?,
                 // A checkpoint has no target to compare with.
                 name_to_resync: transfer.request.migration.is_some().then(|| name.clone()),
@@ -97,14 +97,14 @@ impl VolumeSender {
 
     /// Asks a migration's target what it already has of each volume (its baseline), so that those
     /// blocks are skipped. Each volume is asked about only once.
-    pub(super) fn resync(&mut self, stream: &MigrationStream) -> Result<()> {
-        for Volume { source, image, name_to_resync, .. } in &mut self.0 {
+    pub(super) fn skip_blocks_on_target(&mut self, stream: &MigrationStream) -> Result<()> {
+        for Volume { sender, image, name_to_resync, .. } in &mut self.0 {
             let Some(name) = name_to_resync.take() else { continue };
 
             // This copy and the target's have a *link* if the writes to both have been tracked
             // since they were last compared. If the target recognizes the link's ID, it only lists
             // the blocks that have changed, instead of sending a checksum of every block.
-            let link = source.link().map(|link| link.0);
+            let link = sender.link().map(|link| link.0);
             stream
                 .outbox
                 .put(OutboxItem::Control(Message::Volume(MigrateVolume { name, link })))?;
@@ -113,7 +113,7 @@ impl VolumeSender {
             // progress, or the migration would time out as stalled. Count at most the image's size,
             // so that a target can't keep the migration alive with an endless baseline.
             let mut uncounted_bytes = image.metadata()?.len();
-            source.resync(&mut chunk_reader(|| {
+            sender.resync(&mut chunk_reader(|| {
                 let chunk = stream.outbox.block_on(stream.baseline())??;
                 let bytes = compared_bytes(chunk.len()).min(uncounted_bytes);
                 uncounted_bytes -= bytes;
@@ -128,14 +128,14 @@ impl VolumeSender {
     /// Notes that the target has committed all blocks.
     pub(super) fn confirm(&mut self) {
         for volume in &mut self.0 {
-            volume.source.confirm();
+            volume.sender.confirm();
         }
     }
 
     /// Flushes the volumes, and returns the bytes that the next pre-copy round would send.
     pub(super) fn flush_and_scan(&mut self) -> Result<u64> {
         self.0.iter_mut().try_fold(0_u64, |sum, volume| {
-            let pending = volume.source.pending();
+            let pending = volume.sender.pending();
             let pending =
                 pending.with_context(|| format!("failed to scan archive `{}`", volume.archive))?;
             Ok(sum.saturating_add(pending))
@@ -149,9 +149,9 @@ impl VolumeSender {
         outbox: &Outbox,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<()> {
-        for Volume { archive, source, .. } in self.0.iter_mut().take_while(|_| should_continue()) {
+        for Volume { archive, sender, .. } in self.0.iter_mut().take_while(|_| should_continue()) {
             let mut writer = outbox.archive(archive.to_string());
-            source
+            sender
                 .send_while(&mut writer, should_continue)
                 .with_context(|| format!("failed to send archive `{archive}`"))?;
             writer.finish()?;
@@ -242,7 +242,7 @@ impl VolumeSender {
     /// [`dray_volume::BlockSender::lose_pending_writes`].
     pub(super) fn lose_pending_writes(&mut self) -> Result<()> {
         for volume in &mut self.0 {
-            volume.source.lose_pending_writes()?;
+            volume.sender.lose_pending_writes()?;
         }
         Ok(())
     }
@@ -251,7 +251,7 @@ impl VolumeSender {
 impl Volume {
     fn send_rest(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<()> {
         let mut writer = outbox.archive(self.archive.to_string());
-        let sent = self.source.send_final(&mut writer, frozen);
+        let sent = self.sender.send_final(&mut writer, frozen);
         sent.with_context(|| {
             format!("failed to send the remaining blocks of archive `{}`", self.archive)
         })?;
@@ -265,9 +265,9 @@ impl Volume {
         let label = self.archive.label();
         let started = Instant::now();
         loop {
-            if self.source.is_unchanged()? {
+            if self.sender.is_unchanged()? {
                 let sums = Checksums::of_image(&label, &self.image, &[]);
-                if self.source.is_unchanged()? {
+                if self.sender.is_unchanged()? {
                     return sums.with_context(|| format!("failed to compute checksums of {label}"));
                 }
             }

@@ -18,8 +18,8 @@ use tonic::Status;
 
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
 use crate::storage::checkpoint::{
-    CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create, describe,
-    ensure_chain, refresh,
+    CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create_private_file,
+    digest_file, ensure_chain_local, rescan_store,
 };
 
 /// Maximum size of an imported checkpoint file, in bytes (1 TiB).
@@ -55,7 +55,7 @@ pub(super) async fn export(
     request: &FetchCheckpointRequest,
 ) -> Result<ResponseStream<Chunk>, Status> {
     let name: CheckpointName = request.name.parse().map_err(rpc::invalid_argument)?;
-    let files = ensure_chain(checkpoints, &name).await.map_err(rpc::internal)?;
+    let files = ensure_chain_local(checkpoints, &name).await.map_err(rpc::internal)?;
     let temp_file = checkpoints.store.temp_file()?;
     Ok(stream_from_thread(rpc::internal, move |to| {
         flatten(&files, &temp_file, to)?;
@@ -102,7 +102,7 @@ pub(super) async fn import(
     }
 
     let temp_file = checkpoints.store.temp_file()?;
-    let mut file = create(&temp_file).map_err(rpc::internal)?;
+    let mut file = create_private_file(&temp_file).map_err(rpc::internal)?;
     receive_file(checkpoints, &mut requests, &mut file).await?;
 
     let importer = checkpoints.clone();
@@ -111,7 +111,7 @@ pub(super) async fn import(
         validate_and_store(&importer, &temp_file, &name)
     });
     let response = stored.await.map_err(rpc::invalid_argument)?;
-    refresh(checkpoints).await;
+    rescan_store(checkpoints).await;
 
     Ok(response)
 }
@@ -167,11 +167,11 @@ fn validate_and_store(
 
     let header = chain.header().clone();
     let trailer = *chain.trailer();
-    let file = describe(path, trailer.at_ms)?;
+    let file = digest_file(path, trailer.at_ms)?;
 
     // The node deletes stored checkpoints that its assignment doesn't list, and the scheduler
-    // doesn't know this one yet. So mark it as expected before adding it to the store.
-    checkpoints.expected.insert(name.clone());
+    // doesn't know this one yet. So mark it as pending before adding it to the store.
+    checkpoints.pending_imports.insert(name.clone());
     checkpoints.store.commit_new(path, name, &file)?;
     Ok(StoredCheckpoint {
         subject: header.subject,

@@ -12,7 +12,7 @@
 //! take longer than estimated.
 
 use dray_agent_core::converge::ASSUMED_BANDWIDTH;
-use dray_agent_core::rate::time;
+use dray_agent_core::rate::transfer_time;
 use dray_migration::preflight::PreflightReport;
 use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::spec::MigrationEngine;
@@ -31,7 +31,7 @@ const SHARED_MEMORY_BYTES_PER_S: u64 = 5_000_000_000;
 pub(super) struct EstimateInputs {
     pub(super) params: MigrationParams,
     pub(super) engine: MigrationEngine,
-    pub(super) known: PastCosts,
+    pub(super) past_costs: PastCosts,
     /// Combined bandwidth limit of this node's outgoing migrations, in bytes per second.
     pub(super) node_limit: Option<u64>,
 }
@@ -53,14 +53,14 @@ pub(super) fn estimate(
     files_bytes: u64,
     inputs: &EstimateInputs,
 ) -> MigrationEstimate {
-    let EstimateInputs { params, engine, known, node_limit } = inputs;
-    let full_bandwidth = known.bandwidth.unwrap_or(ASSUMED_BANDWIDTH).max(1);
+    let EstimateInputs { params, engine, past_costs, node_limit } = inputs;
+    let full_bandwidth = past_costs.bandwidth.unwrap_or(ASSUMED_BANDWIDTH).max(1);
     let limits = [params.bandwidth_bytes_per_s, *node_limit];
     let bandwidth = limits.into_iter().flatten().fold(full_bandwidth, u64::min).max(1);
     let work = divide_work(report, files_bytes, params);
 
-    let time_us = |bytes, rate| micros(time(bytes, rate));
-    let freeze_us = micros(known.fixed)
+    let time_us = |bytes, rate| micros(transfer_time(bytes, rate));
+    let freeze_us = micros(past_costs.fixed)
         .saturating_add(time_us(work.frozen_bytes, full_bandwidth))
         .saturating_add(time_us(work.compared_bytes, SHARED_MEMORY_BYTES_PER_S));
 
@@ -144,9 +144,9 @@ mod tests {
             verify: dray_model::spec::Verification::State,
         };
 
-        let known = PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40) };
+        let past_costs = PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40) };
         let way =
-            EstimateInputs { params, engine: params.engine, known, node_limit: Some(25 * MB) };
+            EstimateInputs { params, engine: params.engine, past_costs, node_limit: Some(25 * MB) };
         let found = estimate(&report, 20 * MB, &way);
         let found = (found.precopy.ms(), found.freeze.ms(), found.bandwidth_bytes_per_second);
         assert_eq!(found, (precopy_ms, freeze_ms, 25 * MB), "{mode:?} {dirty_tracking:?}");

@@ -24,7 +24,7 @@ use tonic::Status;
 use super::AgentService;
 use super::pipes::{async_fd, write_all};
 use super::selected::SelectedContainer;
-use super::threads::spawn_limited;
+use super::threads::run_on_limited_thread;
 use crate::rpc::{self, ResponseSender, ResponseStream};
 
 /// Maximum payload size of one exec output message.
@@ -49,15 +49,16 @@ pub(super) async fn exec(
     if chosen.task.paused {
         return Err(chosen.precondition_error("is paused; run `clusterctl unpause` first"));
     }
-    if agent.source.execs.has_expired(&chosen.task.instance()) {
+    if agent.source.exec_deadlines.has_expired(&chosen.task.instance()) {
         return Err(chosen.precondition_error("is about to migrate; try again in a moment"));
     }
 
     let container = chosen.running(&agent).await?;
     let command = runtime_request(&start);
-    let deadlines = agent.source.execs.clone();
+    let deadlines = agent.source.exec_deadlines.clone();
     let id = chosen.task.instance();
-    let started = spawn_limited(move || container.exec(&agent.machine.runtime, &command)).await;
+    let started =
+        run_on_limited_thread(move || container.exec(&agent.machine.runtime, &command)).await;
     let mut exec = started.map_err(rpc::internal)?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
 
@@ -70,7 +71,8 @@ pub(super) async fn exec(
     tokio::spawn(async move {
         // A migration of the task sets a deadline for its commands. `evicted` warns the client of
         // that deadline, and completes once it has passed.
-        let evicted = deadlines.expired(&id, |left| warn_of_migration(&responses, start.tty, left));
+        let evicted = deadlines
+            .wait_until_expired(&id, |left| warn_of_migration(&responses, start.tty, left));
         forward_until_exit(exec, &exit_fd, &command_io.outputs, &responses, evicted).await;
         input.abort();
     });
@@ -173,10 +175,17 @@ async fn forward_until_exit(
         () = evicted => false,
     };
 
-    // Both branches of `reap` block, so it runs on a thread. The second one only drops `exec`,
-    // which kills the command if it is still running, and waits for its helper process.
-    let reap = move || if has_exited { Some(exec.wait()) } else { None };
-    let Ok(exit_result) = spawn_limited(reap).await else { return };
+    // Both branches of `reap` block, so it runs on a thread.
+    let reap = move || {
+        if has_exited {
+            Some(exec.wait())
+        } else {
+            // This kills the command if it is still running, and waits for its helper process.
+            drop(exec);
+            None
+        }
+    };
+    let Ok(exit_result) = run_on_limited_thread(reap).await else { return };
     let final_response = match exit_result {
         Some(Ok(exit)) => Ok(ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) }),
         Some(Err(error)) => Err(refused(error)),

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::AgentService;
-use crate::instance::live;
+use crate::instance::live_container;
 use crate::machine::Machine;
 use crate::rpc::{self, ResponseSender, ResponseStream};
 
@@ -79,7 +79,7 @@ fn connect_to_localhost(
     id: &InstanceId,
     port: u16,
 ) -> anyhow::Result<std::net::TcpStream> {
-    let (container, _) = live(machine, id)?;
+    let (container, _) = live_container(machine, id)?;
     let init = container.init()?.context("container has no running process")?;
     let namespace = NetNs::from(init.open_netns()?);
 
@@ -112,8 +112,8 @@ async fn forward_to_client(mut from: OwnedReadHalf, responses: ResponseSender<Fo
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let read = tokio::select! {
-            // Cancel-safe: the client has disconnected.
             read = from.read(&mut buffer) => read,
+            // The client has disconnected, so canceling the read loses nothing.
             () = responses.closed() => return,
         };
 

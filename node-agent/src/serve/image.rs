@@ -42,7 +42,7 @@ pub(super) async fn import(
     let importer = images.clone();
     let imported = blocking(move || import_archive(&importer, reader, reference)).await;
     // Report the node's new list of images to the leader.
-    images::refresh(images).await;
+    images::report_stored_images(images).await;
     // A failed import may have left blobs and layers that no image references.
     if imported.is_err() {
         images::collect_garbage(images).await;

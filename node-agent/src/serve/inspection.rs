@@ -16,9 +16,9 @@ use crate::send::{DumpCandidate, EngineChoice, is_plain_precopy};
 pub(super) struct Inspection {
     pub(super) report: PreflightReport,
     pub(super) blockers: Vec<Blocker>,
-    /// The engine, and why it isn't pre-restore if that is wanted.
     pub(super) engine: MigrationEngine,
-    pub(super) unsupported: Option<String>,
+    /// Why the engine isn't pre-restore, if that is wanted.
+    pub(super) pre_restore_obstacle: Option<String>,
     pub(super) demand: TaskDemand,
 }
 
@@ -37,5 +37,11 @@ pub(super) fn inspect(
             EngineChoice::PreRestore(_) => (MigrationEngine::PreRestore, None),
             EngineChoice::Unsupported(cause) => (MigrationEngine::Criu, Some(format!("{cause:#}"))),
         };
-    Ok(Inspection { report: candidate.report, blockers, engine, unsupported, demand })
+    Ok(Inspection {
+        report: candidate.report,
+        blockers,
+        engine,
+        pre_restore_obstacle: unsupported,
+        demand,
+    })
 }

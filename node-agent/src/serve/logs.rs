@@ -12,15 +12,17 @@ use dray_agent_core::backoff::should_restart;
 use dray_host::clock::unix_ms;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::{InstanceId, TaskId};
+use dray_model::task::Exit;
 use dray_proto::time::WireTime;
 use dray_proto::v1::{LogCursor, LogsRequest, LogsResponse};
+use dray_runtime::ShimState;
 use files::{LogEntry, LogReader, end_position};
 use selection::LogFilter;
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::AgentService;
-use super::threads::spawn_limited;
+use super::threads::run_on_limited_thread;
 use crate::instance::{InstanceContainer, exit_cause, log_dir, previous_log_dir};
 use crate::lifecycle::model_exit;
 use crate::probe::task_health;
@@ -100,28 +102,37 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
     };
 
     let state = agent.machine.last_state(member).ok().flatten();
-    let is_running =
-        state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
     // A sidecar or init container has this record if it has exited while the task runs on.
     let exit_record = member.finished(&agent.machine);
     let is_restart_pending = exit_record.as_ref().is_some_and(|record| record.restart.is_some());
-
-    let own_exit = match state.and_then(|state| state.exit) {
-        Some(exit) => Some(model_exit(&exit)),
-        None => exit_record.map(|record| record.exit),
-    };
-    // If something else has ended the task, a container that isn't running restarts only with the
-    // task, so the task's exit decides. For example, if an init container has failed, the other
-    // containers never start, and have no exit of their own.
-    let exit = match exit_cause(&agent.machine, id) {
-        Some(cause) if !is_running => Some(cause.exit),
-        _ => own_exit,
-    };
+    let exit = deciding_exit(agent, id, state, exit_record.map(|record| record.exit));
 
     // The log may grow if there has been no exit yet, or if a restart will follow the exit.
     let is_unhealthy = task_health(&agent.machine, id).is_unhealthy();
     is_restart_pending
         || exit.is_none_or(|exit| should_restart(&restart_policy, &exit, is_unhealthy))
+}
+
+/// Returns the exit that decides whether a container restarts, if there has been one. That is
+/// usually the container's own, from its shim's `state` or else `recorded_exit`.
+///
+/// If something else has ended the task, a container that isn't running restarts only with the
+/// task, so the task's exit decides. For example, if an init container has failed, the other
+/// containers never start, and have no exit of their own.
+fn deciding_exit(
+    agent: &AgentService,
+    id: &InstanceId,
+    state: Option<ShimState>,
+    recorded_exit: Option<Exit>,
+) -> Option<Exit> {
+    let is_running =
+        state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
+    let shim_exit = state.and_then(|state| state.exit).map(|exit| model_exit(&exit));
+
+    match exit_cause(&agent.machine, id) {
+        Some(cause) if !is_running => Some(cause.exit),
+        _ => shim_exit.or(recorded_exit),
+    }
 }
 
 /// Sends the requested log lines. When following, continues for as long as `may_grow` returns true.
@@ -134,31 +145,32 @@ async fn send(
     let since_ms = request.since.map_or(0, |age| unix_ms().saturating_sub(Some(age).ms()));
     let mut out = LogSender {
         responses,
-        selection: LogFilter::new(since_ms, request.tail_lines),
-        read: None,
+        filter: LogFilter::new(since_ms, request.tail_lines),
+        last_read: None,
     };
 
     // Note where the log ends now, and read only that far at first. A task may write faster than
     // its log is read, so the reader might otherwise never reach the end.
     let after = request.after;
-    let (end, log) =
-        spawn_limited(move || anyhow::Ok((end_position(&dir)?, LogReader::open(&dir, after)?)))
-            .await??;
+    let (end, reader) = run_on_limited_thread(move || {
+        anyhow::Ok((end_position(&dir)?, LogReader::open(&dir, after)?))
+    })
+    .await??;
 
     // With `tail_lines`, the filter holds back the last lines until the end is reached.
-    let mut log = out.catch_up(log, end).await?;
-    let tail = out.selection.take_tail();
+    let mut reader = out.send_until(reader, end).await?;
+    let tail = out.filter.take_tail();
     out.send(&tail).await?;
 
     // Send this even if there were no lines, so that a following client knows that all further
     // lines are new.
-    out.respond(LogsResponse { lines: Vec::new(), cursor: out.read }).await?;
+    out.respond(LogsResponse { lines: Vec::new(), cursor: out.last_read }).await?;
 
     while request.follow && !responses.is_closed() {
         // Check before reading: if the log can't grow any more, this read gets all of it.
-        let is_last_read = !spawn_limited(may_grow.clone()).await?;
-        log = out.catch_up(log, END_OF_LOG).await?;
-        if is_last_read {
+        let is_log_complete = !run_on_limited_thread(may_grow.clone()).await?;
+        reader = out.send_until(reader, END_OF_LOG).await?;
+        if is_log_complete {
             break;
         }
         tokio::time::sleep(FOLLOW_POLL_INTERVAL).await;
@@ -170,27 +182,28 @@ async fn send(
 /// Sends selected log entries to one client.
 struct LogSender<'a> {
     responses: &'a ResponseSender<LogsResponse>,
-    selection: LogFilter,
+    filter: LogFilter,
     /// Position of the last entry read from the log, whether or not it was sent.
-    read: Option<LogCursor>,
+    last_read: Option<LogCursor>,
 }
 
 impl LogSender<'_> {
     /// Reads the log until its end, or a batch beyond position `until`, and sends the selected
     /// entries.
-    async fn catch_up(&mut self, mut log: LogReader, until: u64) -> Result<LogReader> {
+    async fn send_until(&mut self, mut log: LogReader, until: u64) -> Result<LogReader> {
         loop {
             let pieces;
-            (pieces, log) =
-                spawn_limited(move || log.read(MAX_BATCH_ENTRIES).map(|pieces| (pieces, log)))
-                    .await??;
+            (pieces, log) = run_on_limited_thread(move || {
+                log.read(MAX_BATCH_ENTRIES).map(|pieces| (pieces, log))
+            })
+            .await??;
 
             let is_end = pieces.len() < MAX_BATCH_ENTRIES
                 || pieces.iter().any(|(at, _)| at.position >= until);
-            self.read = pieces.last().map(|(cursor, _)| *cursor).or(self.read);
+            self.last_read = pieces.last().map(|(cursor, _)| *cursor).or(self.last_read);
 
             let selected: Vec<_> =
-                pieces.into_iter().filter_map(|piece| self.selection.pass(piece)).collect();
+                pieces.into_iter().filter_map(|piece| self.filter.pass(piece)).collect();
             self.send(&selected).await?;
             if is_end || self.responses.is_closed() {
                 return Ok(log);

@@ -82,7 +82,7 @@ impl NodeImageService for AgentService {
         self.images
             .pending_imports
             .insert(dray_model::image::pinned(&image.reference, &image.digest));
-        images::refresh(&self.images).await;
+        images::report_stored_images(&self.images).await;
         Ok(Response::new(image))
     }
 
@@ -144,14 +144,14 @@ fn inspect(machine: &Machine, known: &wire::StoredImage) -> Result<wire::ImageDo
 /// Runs a container image pull or push and streams its progress. The operation is cancelled if the
 /// client disconnects.
 fn stream_progress<F>(
-    work: impl FnOnce(ProgressTracker) -> F,
+    start_work: impl FnOnce(ProgressTracker) -> F,
 ) -> Response<ResponseStream<wire::NodeImageEvent>>
 where
     F: Future<Output = Result<wire::StoredImage>> + Send + 'static,
 {
     let (responses, stream) = mpsc::channel(16);
     let progress = ProgressTracker::default();
-    let mut work = Box::pin(work(progress.clone()));
+    let mut work = Box::pin(start_work(progress.clone()));
     tokio::spawn(async move {
         loop {
             // A timeout doesn't cancel the work. It only means that a progress event is due.

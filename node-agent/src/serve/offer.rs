@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use dray_agent_core::identity::FileIdentity;
 use dray_agent_core::versions::VersionRange;
 use dray_migration::preflight::Blocker;
 use dray_model::NodeName;
@@ -20,7 +21,8 @@ use tonic::Status;
 use super::inspection::Inspection;
 use crate::machine::Machine;
 use crate::receive::{
-    UnmetRequirement, check_requirements, mounts_to_take, stored_volume_bytes, why_devices_change,
+    UnmetRequirement, check_requirements, mounts_to_take_over, stored_volume_bytes,
+    why_devices_change,
 };
 use crate::rpc;
 use crate::send::choose_version;
@@ -37,14 +39,14 @@ pub(super) async fn handle_offer(
     request: OfferRequest,
 ) -> Result<OfferResponse, Status> {
     machine
-        .blocking(move |machine| offer(machine, &assignment, &request))
+        .blocking(move |machine| build_offer(machine, &assignment, &request))
         .await
         .map_err(rpc::internal)
 }
 
 /// The target's side of the check: reports which of a task's requirements this node doesn't meet,
 /// and what the source needs to know to send the task here.
-fn offer(
+fn build_offer(
     machine: &Machine,
     assignment: &Assignment,
     request: &OfferRequest,
@@ -59,21 +61,31 @@ fn offer(
         ..OfferResponse::default()
     };
 
-    // The rest of this function checks whether copies of the task's files would keep their device
-    // and inode numbers. If this node takes over the source's mounts, no files are copied.
-    if mounts_to_take(machine, &demand.identity)?.is_some() {
-        return Ok(OfferResponse { takes_mounts: true, ..offer });
+    // If this node takes over the source's mounts, no files are copied, so none is renumbered.
+    if mounts_to_take_over(machine, &demand.identity)?.is_some() {
+        offer.takes_mounts = true;
+    } else {
+        check_file_identity(machine, &demand.identity, &mut offer)?;
     }
+    Ok(offer)
+}
 
+/// Records in `offer` whether copies of a task's files would keep their device and inode numbers on
+/// this node.
+fn check_file_identity(
+    machine: &Machine,
+    identity: &FileIdentity,
+    offer: &mut OfferResponse,
+) -> Result<()> {
     // Layers are identified by a checksum of their inode numbers. The source must list those
     // numbers for each layer that this node has no match for.
     let local_layers = machine.images.inode_checksums()?;
-    let layers = demand.identity.containers.values().flat_map(|container| &container.layers);
+    let layers = identity.containers.values().flat_map(|container| &container.layers);
     offer.unknown_layers = layers.filter(|layer| !local_layers.contains(layer)).copied().collect();
 
-    let device_change = why_devices_change(machine, &demand.identity)?;
+    let device_change = why_devices_change(machine, identity)?;
     // A change of numbers is only a warning if the task can accept it, and otherwise a blocker.
-    match demand.identity.admit_migration(device_change) {
+    match identity.admit_migration(device_change) {
         // The files keep their numbers.
         Ok(None) => {}
         Ok(Some(why)) => {
@@ -84,7 +96,7 @@ fn offer(
         }
         Err(refusal) => offer.findings.push(finding(Severity::Blocker, "FileIdentity", refusal)),
     }
-    Ok(offer)
+    Ok(())
 }
 
 /// Asks a migration's target node which of the task's requirements it doesn't meet. An unreachable

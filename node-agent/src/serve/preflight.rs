@@ -17,7 +17,7 @@ use super::inspection::{Inspection, inspect};
 use super::{cost, offer};
 use crate::probe::ProbeLocks;
 use crate::rpc;
-use crate::send::{EXEC_GRACE, MigrationSource, PastCosts, USE_AUTO, blocks};
+use crate::send::{EXEC_GRACE, MigrationSource, PastCosts, USE_AUTO, blocks_engine};
 
 /// Inspects a task on this node for migration blockers, checks the target, and estimates the cost.
 pub(super) async fn preflight(
@@ -58,7 +58,7 @@ pub(super) async fn preflight(
     let files_bytes = inspection.demand.needs.disk_bytes.saturating_sub(bytes_on_target);
     let inputs = estimate_inputs(source, &id.task, &target, &inspection, params);
     let mut estimate = cost::estimate(&inspection.report, files_bytes, &inputs);
-    estimate.engine_reason = inspection.unsupported.unwrap_or_default();
+    estimate.engine_reason = inspection.pre_restore_obstacle.unwrap_or_default();
 
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
 }
@@ -70,21 +70,22 @@ fn source_findings(
     inspection: &Inspection,
     params: MigrationParams,
 ) -> Result<Vec<PreflightFinding>, Status> {
-    let limit_ms = params.predicted_freeze_limit_ms();
-    let long_freeze = source.history.check_freeze(&id.task, &inspection.report.counts, limit_ms);
-    let lowered_limit = source.check_lowered_limits(id).map_err(rpc::internal)?;
+    let freeze_limit_ms = params.predicted_freeze_limit_ms();
+    let freeze_too_long =
+        source.history.check_freeze(&id.task, &inspection.report.counts, freeze_limit_ms);
+    let over_memory_limit = source.check_lowered_limits(id).map_err(rpc::internal)?;
 
     let mut findings: Vec<PreflightFinding> = inspection
         .blockers
         .iter()
-        .chain(&long_freeze)
-        .chain(&lowered_limit)
-        .filter(|blocker| blocks(blocker, inspection.engine))
+        .chain(&freeze_too_long)
+        .chain(&over_memory_limit)
+        .filter(|blocker| blocks_engine(blocker, inspection.engine))
         .map(finding)
         .collect();
 
     if params.engine == MigrationEngine::PreRestore
-        && let Some(cause) = &inspection.unsupported
+        && let Some(cause) = &inspection.pre_restore_obstacle
     {
         findings.push(offer::finding(Severity::Blocker, "Engine", format!("{cause}: {USE_AUTO}")));
     }
@@ -99,12 +100,12 @@ fn estimate_inputs(
     inspection: &Inspection,
     params: MigrationParams,
 ) -> cost::EstimateInputs {
-    let known = PastCosts {
+    let past_costs = PastCosts {
         bandwidth: source.history.bandwidth(target),
         fixed: source.history.freeze_time(task, inspection.engine, &inspection.report.counts),
     };
     let node_limit = source.machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
-    cost::EstimateInputs { params, engine: inspection.engine, known, node_limit }
+    cost::EstimateInputs { params, engine: inspection.engine, past_costs, node_limit }
 }
 
 fn finding(blocker: &Blocker) -> PreflightFinding {

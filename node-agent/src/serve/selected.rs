@@ -55,7 +55,7 @@ impl SelectedContainer {
 
     /// Returns the state of a running or exited container. Fails if it has never started on this
     /// node.
-    pub(super) async fn started(&self, agent: &AgentService) -> Result<ShimState, Status> {
+    pub(super) async fn require_started(&self, agent: &AgentService) -> Result<ShimState, Status> {
         match self.adopt(agent).await? {
             Adopted::Live(_, state) | Adopted::Dead(Some(state))
                 if state.started_at_ms.is_some() =>

@@ -9,7 +9,7 @@ static THREADS: Semaphore = Semaphore::const_new(64);
 
 /// Runs short blocking work on one of the limited number of threads that `logs` and `exec` requests
 /// may use. The work must not wait for a client or for a command to exit.
-pub(super) async fn spawn_limited<T: Send + 'static>(
+pub(super) async fn run_on_limited_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
     let permit = THREADS.acquire().await?;

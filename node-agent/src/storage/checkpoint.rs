@@ -21,8 +21,8 @@ use anyhow::Result;
 use dray_model::ids::CheckpointName;
 pub use format::{CheckpointHeader, CheckpointTrailer};
 pub use reader::CheckpointChain;
-pub(crate) use store::{CheckpointStore, create, describe};
-pub(crate) use sync::{ensure_chain, refresh, scan_store, sync_store};
+pub(crate) use store::{CheckpointStore, create_private_file, digest_file};
+pub(crate) use sync::{ensure_chain_local, rescan_store, scan_store, sync_store};
 use tokio::sync::{Mutex, watch};
 pub use writer::CheckpointWriter;
 
@@ -40,7 +40,7 @@ pub(crate) struct Checkpoints {
     digests: watch::Sender<BTreeMap<CheckpointName, String>>,
     /// Checkpoints that were imported on this node, but that the scheduler has not listed in the
     /// node's assignment (desired state) yet.
-    pub(crate) expected: PendingImports<CheckpointName>,
+    pub(crate) pending_imports: PendingImports<CheckpointName>,
     /// Held while a checkpoint is downloaded, so that the same file is never fetched twice
     /// concurrently.
     fetching: Arc<Mutex<()>>,
@@ -54,7 +54,7 @@ impl Checkpoints {
             machine: machine.clone(),
             node: node.clone(),
             digests: watch::Sender::default(),
-            expected: PendingImports::new(),
+            pending_imports: PendingImports::new(),
             fetching: Arc::default(),
         })
     }

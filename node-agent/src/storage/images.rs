@@ -95,7 +95,8 @@ impl Images {
         fetching.map(|fetching| fetching.progress.snapshot()).unwrap_or_default()
     }
 
-    fn fetching(&self, digest: &Digest) -> Arc<SharedFetch> {
+    /// Returns the state that all callers who want the image share, and creates it for the first.
+    fn shared_fetch(&self, digest: &Digest) -> Arc<SharedFetch> {
         let mut fetches = self.fetches.lock();
         fetches.retain(|_, fetching| fetching.strong_count() > 0);
 
@@ -114,7 +115,7 @@ impl Images {
 /// Fetches and removes container images to match the node's assignment (desired state). Runs for
 /// the lifetime of the agent.
 pub(crate) async fn run_reconciler(images: Images) {
-    refresh(&images).await;
+    report_stored_images(&images).await;
     let mut assignment = images.node.watch_assignment();
 
     // A killed agent may have left unreferenced files behind.
@@ -141,7 +142,7 @@ pub(crate) async fn run_reconciler(images: Images) {
             () = tokio::time::sleep(IMAGE_RETRY_DELAY), if needs_retry => {}
             // Cancel-safe: an unconsumed notification is kept for the next iteration.
             () = images.pull_ended.notified() => {
-                refresh(&images).await;
+                report_stored_images(&images).await;
                 needs_gc = true;
             }
         }
@@ -181,8 +182,8 @@ async fn remove_unused(images: &Images, unused: &[ImageAssignment]) -> Removal {
             continue;
         }
         // The leader may not know yet that the image has just been imported again. Keep it until
-        // the leader assigns it or the import's grace period ends.
-        // Only superseded images are unused, so `reference` is pinned, like the imports.
+        // the leader assigns it or the import's grace period ends. Imports are listed as
+        // `NAME@DIGEST`, which is also the form of an unused image's `reference`.
         if images.pending_imports.all().contains(&image.reference) {
             removal.needs_retry = true;
             continue;
@@ -201,7 +202,7 @@ async fn remove_unused(images: &Images, unused: &[ImageAssignment]) -> Removal {
 
 /// Lists the container images on this node and publishes the list, so that it is reported to the
 /// leader.
-pub(crate) async fn refresh(images: &Images) {
+pub(crate) async fn report_stored_images(images: &Images) {
     match images.machine.blocking(list).await {
         Ok(kept) => publish(&images.stored, kept),
         Err(error) => tracing::error!("failed to list images: {error:#}"),
@@ -223,14 +224,14 @@ fn list(machine: &Machine) -> Result<BTreeMap<String, ImageReport>> {
 }
 
 /// Fetches and unpacks a task's image if necessary. Returns its layer directories, lowest layer
-/// first.
-pub(crate) async fn layers(
+/// first. `image` is `None` if the cluster lacks the image that the task's template names.
+pub(crate) async fn fetch_and_unpack_layers(
     images: &Images,
     image: Option<&ImageAssignment>,
-    name: &str,
+    template_reference: &str,
 ) -> Result<Vec<PathBuf>> {
     let image = image.with_context(|| {
-        let name = dray_model::image::name(name);
+        let name = dray_model::image::name(template_reference);
         format!(
             "image {name} not found on any node: run `clusterctl image pull {name}`, or import it \
              again with `clusterctl image import FILE --name {name}`"
@@ -238,10 +239,10 @@ pub(crate) async fn layers(
     })?;
     let digest = ensure_local(images, image).await?;
 
-    let name = image.reference.clone();
+    let reference = image.reference.clone();
     let unpack = move |machine: &Machine| {
         let layers = machine.images.stack(&machine.images.image(&digest)?, &machine.limits.image);
-        layers.with_context(|| format!("failed to unpack image {name}"))
+        layers.with_context(|| format!("failed to unpack image {reference}"))
     };
     images.machine.blocking(unpack).await
 }
@@ -270,12 +271,12 @@ async fn ensure_local(images: &Images, image: &ImageAssignment) -> Result<Digest
     }
 
     // Only one caller fetches an image at a time. The others wait here, and then find it present.
-    let fetching = images.fetching(&digest);
-    let _guard = fetching.permit.acquire().await?;
+    let shared_fetch = images.shared_fetch(&digest);
+    let _guard = shared_fetch.permit.acquire().await?;
     if is_present(images, &reference, &digest).await? {
         // The caller that fetched the image may have been cancelled before reporting it to the
         // leader.
-        refresh(images).await;
+        report_stored_images(images).await;
         return Ok(digest);
     }
 
@@ -287,10 +288,10 @@ async fn ensure_local(images: &Images, image: &ImageAssignment) -> Result<Digest
     let mut failures = Vec::new();
     for holder in image.holders.iter().filter(|holder| **holder != images.machine.config.listen) {
         let pinned = reference.pinned(&digest);
-        match peers::fetch(images, &holder.to_string(), &pinned, &fetching.progress).await {
+        match peers::fetch(images, &holder.to_string(), &pinned, &shared_fetch.progress).await {
             Ok(()) => {
                 tracing::info!(image = %reference, %holder, "fetched image");
-                refresh(images).await;
+                report_stored_images(images).await;
                 return Ok(digest);
             }
             Err(error) => failures.push(format!("{holder}: {error:#}")),
@@ -316,7 +317,7 @@ async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest
     };
     let (known, named) = images.machine.blocking(tag).await?;
     if named {
-        refresh(images).await;
+        report_stored_images(images).await;
     }
 
     Ok(known || named)
@@ -342,7 +343,7 @@ async fn untag(images: &Images, image: &ImageAssignment) -> Result<()> {
     let reference = image.reference.parse()?;
     let digest = image.digest.parse()?;
     images.machine.blocking(move |machine| Ok(machine.images.remove(&reference, &digest)?)).await?;
-    refresh(images).await;
+    report_stored_images(images).await;
     Ok(())
 }
 

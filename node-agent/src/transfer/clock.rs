@@ -29,7 +29,7 @@ impl Stopwatch {
     }
 
     /// Splits the final `took_us` microseconds off the last recorded step into a separate step.
-    pub(crate) fn split(&mut self, name: &str, took_us: u64) {
+    pub(crate) fn split_off_last_step(&mut self, name: &str, took_us: u64) {
         let Some(last) = self.steps.last_mut() else { return };
         last.took_us = last.took_us.saturating_sub(took_us);
         let started_us = last.started_us + last.took_us;

@@ -111,7 +111,7 @@ pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
 
 /// Reverses [`pack`].
 pub(super) fn unpack(message: &MigratePages) -> Result<Pages, CodingError> {
-    let ranges = ranges(&message.runs)?;
+    let ranges = ranges_of_runs(&message.runs)?;
     let wanted = ranges.bytes();
     let limit = usize::try_from(wanted).ok().filter(|bytes| *bytes <= CHUNK_BYTES);
     let limit = limit.ok_or(CodingError::TooLarge { bytes: wanted })?;
@@ -151,7 +151,7 @@ pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
 
 /// Converts a migration message's page runs (first page number and count) to address ranges,
 /// checking that they are valid user-space addresses in ascending order.
-pub(crate) fn ranges(runs: &[PageRun]) -> Result<Ranges, CodingError> {
+pub(crate) fn ranges_of_runs(runs: &[PageRun]) -> Result<Ranges, CodingError> {
     let mut ranges = Ranges::new();
     let mut from = 0;
     for run in runs {
@@ -267,10 +267,10 @@ mod tests {
     fn page_runs_round_trip() {
         let some: Ranges =
             [Span::new(0x1000, 0x2000), Span::new(0x4000, 0x1_0000)].into_iter().collect();
-        assert_eq!(ranges(&runs(&some)).unwrap(), some);
+        assert_eq!(ranges_of_runs(&runs(&some)).unwrap(), some);
         // More pages than fit in one run's count.
         let whole: Ranges = [Span::new(0, ADDRESS_MAX)].into_iter().collect();
-        assert_eq!(ranges(&runs(&whole)).unwrap(), whole);
+        assert_eq!(ranges_of_runs(&runs(&whole)).unwrap(), whole);
         assert_eq!(runs(&whole).len(), 9);
     }
 }

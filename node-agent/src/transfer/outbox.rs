@@ -235,7 +235,7 @@ impl Outbox {
     }
 
     /// Applies the bandwidth limit again, because pre-copy goes on.
-    pub(crate) fn restore_limit(&self) {
+    pub(crate) fn restore_bandwidth_limit(&self) {
         self.pacer.lifted.store(false, Ordering::Relaxed);
     }
 

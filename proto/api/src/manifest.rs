@@ -151,8 +151,8 @@ fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
     Ok(Document { definition, tree })
 }
 
-/// Checks that a document has an `apiVersion` and a known `kind`. Removes an unknown one, so that
-/// it is reported once.
+/// Checks that a document has an `apiVersion` and a known `kind`. Removes an unknown `kind` from
+/// `tree`, so that reading the document's fields doesn't report it again.
 fn check_header(tree: &mut Node) -> Vec<Problem> {
     let position = tree.location.value;
     let tree::Value::Map(entries) = &mut tree.value else { return Vec::new() };
@@ -189,7 +189,8 @@ fn read<M: prost::Name + Default>(tree: &Node) -> Result<M, Vec<Problem>> {
 /// definition's own applies.
 ///
 /// # Errors
-/// Fails if a namespace's name is invalid, or if they disagree.
+/// Fails if the namespace is invalid, if the definition and `namespace` name different ones, or if
+/// a cluster-wide object has one.
 pub fn qualify(
     definition: &mut Definition,
     namespace: Option<&str>,

@@ -153,6 +153,9 @@ impl CheckpointName {
 pub struct Epoch(pub u64);
 
 impl Epoch {
+    /// The epoch of a task that no node has been granted yet.
+    pub const UNPLACED: Epoch = Epoch(0);
+
     /// The fencing epoch after this one.
     #[must_use]
     pub fn next(self) -> Epoch {

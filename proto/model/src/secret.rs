@@ -109,7 +109,7 @@ pub struct SealedValue {
     /// revealing them.
     pub fingerprint: u64,
     /// Whether the secret value can only be mounted as a file, not set as an environment variable;
-    /// see [`fits_variable`].
+    /// see [`fits_env_variable`].
     pub needs_file: bool,
     /// When the secret's key was set to this value, in Unix milliseconds. Used as the mounted
     /// file's timestamp on every node.
@@ -118,7 +118,7 @@ pub struct SealedValue {
 
 /// Whether an environment variable can hold a value. Name and value must fit into 128 KiB
 /// (execve(2)).
-pub fn fits_variable(value: &[u8]) -> bool {
+pub fn fits_env_variable(value: &[u8]) -> bool {
     value.len() <= 127 << 10 && !value.contains(&0) && str::from_utf8(value).is_ok()
 }
 

@@ -324,7 +324,7 @@ impl Template {
     }
 
     /// Fills in the cluster's CPU baseline, unless systemd would hide it from the software.
-    pub fn default_cpu_baseline(&mut self, default: Option<CpuBaseline>) {
+    pub fn fill_in_cpu_baseline(&mut self, default: Option<CpuBaseline>) {
         let has_systemd = self.containers.iter().any(|container| container.systemd);
         self.cpu_baseline = self.cpu_baseline.or(default.filter(|_| !has_systemd));
     }

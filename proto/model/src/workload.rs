@@ -76,7 +76,7 @@ impl Workload {
             created_ms: self.created_ms,
             deleting: self.deleting,
             rollout: self.rollout,
-            run: self.run().cloned(),
+            run: self.latest_run().cloned(),
             service_ip: self.service_ip,
         }
     }
@@ -152,13 +152,13 @@ impl Workload {
     }
 
     /// The latest run of a job. A `cron` workload may not have run yet.
-    pub fn run(&self) -> Option<&JobRun> {
+    pub fn latest_run(&self) -> Option<&JobRun> {
         self.runs.get(&self.revision)
     }
 
     /// Whether the workload is a job with an unfinished run.
     pub fn has_active_run(&self) -> bool {
-        self.run().is_some_and(|run| run.ended_ms.is_none())
+        self.latest_run().is_some_and(|run| run.ended_ms.is_none())
     }
 
     /// Whether the workload is a job whose last run has finished. Its exited tasks are kept for

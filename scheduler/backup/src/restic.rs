@@ -333,7 +333,10 @@ mod tests {
 
         let snapshots = repository.snapshots().await.unwrap();
         assert_eq!(snapshots.len(), 1);
-        assert_eq!(group.existing(&snapshots, Duration::ZERO, 0), Some(snapshots[0].time_ms));
+        assert_eq!(
+            group.sufficient_backup_ms(&snapshots, Duration::ZERO, 0),
+            Some(snapshots[0].time_ms)
+        );
 
         let (_restic, data) = repository.download(&snapshots[0]).unwrap();
         assert_eq!(read_up_to(data, u64::MAX).await, vec![1; 1 << 20]);

@@ -98,7 +98,7 @@ impl BackupGroup {
     /// Returns the time of a backup that makes a new one unnecessary: the one of the requested run,
     /// or else the latest within `interval`. A backup dated in the future by clock skew is not the
     /// latest.
-    pub fn existing(
+    pub fn sufficient_backup_ms(
         &self,
         snapshots: &[ResticSnapshot],
         interval: Duration,
@@ -279,7 +279,7 @@ mod tests {
         let run = |run_ms| BackupGroup { run_ms: Some(run_ms), ..group(1) };
         let requested = ResticSnapshot { tags: run(5).tags(), ..snapshot("a", 1, 1) };
         let snapshots = [requested, snapshot("b", 1, 2)];
-        let existing = |run_ms| run(run_ms).existing(&snapshots, hours(6), 3 * HOUR_MS);
+        let existing = |run_ms| run(run_ms).sufficient_backup_ms(&snapshots, hours(6), 3 * HOUR_MS);
         assert_eq!([existing(5), existing(6)], [Some(HOUR_MS), None]);
 
         let keep = RetentionPolicy { last: Some(1), within: None };
@@ -289,8 +289,9 @@ mod tests {
     #[test]
     fn due_time_follows_latest_past_backup() {
         let snapshots = [snapshot("a", 1, 10), snapshot("b", 1, 16), snapshot("future", 1, 900)];
-        let latest =
-            |created_ms, hour| group(created_ms).existing(&snapshots, hours(6), hour * HOUR_MS);
+        let latest = |created_ms, hour| {
+            group(created_ms).sufficient_backup_ms(&snapshots, hours(6), hour * HOUR_MS)
+        };
         assert_eq!(
             [latest(1, 17), latest(1, 22), latest(1, 99), latest(2, 17)],
             [Some(16 * HOUR_MS), None, None, None]

@@ -162,7 +162,7 @@ fn apply_batch(state: &mut State, steps: &[Op]) -> Reply {
 
 #[expect(clippy::too_many_lines, reason = "a table: one line for each kind of entry")]
 fn apply_op(state: &mut State, op: &Op) -> OpResult {
-    hold::check_not_blocked(state, op)?;
+    hold::check_allowed_by_hold(state, op)?;
     match op {
         Op::IfMatch { object, etag, op } => {
             check_etag(state, object, etag)?;

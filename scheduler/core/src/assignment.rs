@@ -228,9 +228,10 @@ fn send_action(state: &State, volume: &Volume, replica: &VolumeReplica) -> Optio
     // No task can write to an idle group, so one more snapshot brings its replicas up to date.
     let idle = group.is_idle();
     // A volume with which no task has started may have no disk image yet. Given its size, the node
-    // sends an empty image instead. That must never overwrite a replica that has data, so the size
-    // is given only if no replica has received a snapshot.
-    let is_unused = !volume.used && volume.replicas().all(|replica| replica.at_ms.is_none());
+    // sends an empty image instead. That must never stand in for real data, so the size is given
+    // only if no task can be writing to the volume, and no replica has received a snapshot.
+    let may_send_empty_image =
+        !volume.used && idle && volume.replicas().all(|replica| replica.at_ms.is_none());
 
     Some(VolumeAction::Send {
         node: replica.node.clone(),
@@ -241,7 +242,7 @@ fn send_action(state: &State, volume: &Volume, replica: &VolumeReplica) -> Optio
         group: group.first().dir.clone(),
         generation: volume.generation,
         idle,
-        unused_size_bytes: if is_unused && idle { Some(volume.size_bytes) } else { None },
+        unused_size_bytes: if may_send_empty_image { Some(volume.size_bytes) } else { None },
     })
 }
 
@@ -268,7 +269,8 @@ fn side_of(migration: &Migration, node: &NodeName) -> Option<Side> {
         | MigrationPhase::Frozen
         | MigrationPhase::Restored
         | MigrationPhase::Committed => (true, true),
-        // During post-copy the target still fetches memory from the source.
+        // The source takes part until it has cleaned up. The target is done once it has resumed the
+        // task, unless post-copy still has to fetch memory from the source.
         MigrationPhase::Resumed => (true, migration.is_postcopy_pending()),
         MigrationPhase::Filled => (true, false),
         MigrationPhase::Cleaned | MigrationPhase::Aborted => (false, false),
@@ -308,7 +310,7 @@ fn migration_assignment(
     // Until the commit, the volumes belong to the source, and the target updates its copies.
     let volumes = if migration.is_undecided() {
         let carried = state.carried_volumes(&task.id);
-        carried.filter_map(|volume| copy_assignment(volume, &migration.target)).collect()
+        carried.filter_map(|volume| assignment_of_copy_on(volume, &migration.target)).collect()
     } else {
         incoming.volumes
     };
@@ -330,7 +332,7 @@ fn migration_assignment(
 }
 
 /// Describes the copy of a volume on `node`, if it has one.
-fn copy_assignment(volume: &Volume, node: &NodeName) -> Option<VolumeAssignment> {
+fn assignment_of_copy_on(volume: &Volume, node: &NodeName) -> Option<VolumeAssignment> {
     let dir = volume.copy_on(node)?.clone();
     Some(VolumeAssignment { dir, ..volume_assignment(volume) })
 }

@@ -105,7 +105,7 @@ impl Backup {
 
 /// Returns a [`Backup`] for each task whose volumes the backup schedule `object` selects. Returns
 /// none if `object` is of another kind.
-pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
+pub fn selected_by_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
     let definition = &object.definition;
     let (Some(spec), Some(secret)) = (definition.spec.as_backup_schedule(), definition.secret())
     else {
@@ -184,7 +184,7 @@ fn lacks_backup(
 
 /// Returns a new run of a schedule, or `None` if the schedule selects no task.
 pub(crate) fn plan_run(state: &State, object: &StoredObject) -> Option<BackupRun> {
-    let selected = of_schedule(state, object);
+    let selected = selected_by_schedule(state, object);
     if selected.is_empty() {
         return None;
     }
@@ -200,7 +200,7 @@ pub(crate) fn plan_run(state: &State, object: &StoredObject) -> Option<BackupRun
 /// Returns the backups that may run. A cluster on hold runs none, because its state may be
 /// outdated.
 pub fn active(state: &State) -> Vec<Backup> {
-    let all = state.objects().values().flat_map(|object| of_schedule(state, object));
+    let all = state.objects().values().flat_map(|object| selected_by_schedule(state, object));
     all.filter(|backup| backup.is_enabled() && state.identity().hold().is_none()).collect()
 }
 
@@ -231,7 +231,8 @@ pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -
 pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op> {
     let object = state.objects().get(&backup.schedule)?;
     let task = backup.task.to_string();
-    let selected = of_schedule(state, object);
+    let selected = selected_by_schedule(state, object);
+    // `inputs` is a digest of the schedule, its secret and the task's volumes.
     if !selected.iter().any(|current| current.inputs == backup.inputs) {
         return None;
     }
@@ -269,7 +270,7 @@ pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op
 /// Returns the operation that records how much a running backup has read.
 pub fn record_progress(state: &State, backup: &Backup, read_bytes: u64) -> Option<Op> {
     let object = state.objects().get(&backup.schedule)?;
-    of_schedule(state, object).iter().find(|current| current.inputs == backup.inputs)?;
+    selected_by_schedule(state, object).iter().find(|current| current.inputs == backup.inputs)?;
 
     let progress = Some(BackupProgress { inputs: backup.inputs, read_bytes });
     let entry = StatusEntry::Backup(BackupResult { progress, ..backup.last.clone() });
@@ -442,7 +443,7 @@ mod tests {
 
     /// Checks the reason of `RunCompleted` and the number of due backups, and returns those.
     fn check_run(state: &State, reason: &str, due_count: usize) -> Vec<Backup> {
-        let all = of_schedule(state, &state.objects()["backupschedule/hourly"]);
+        let all = selected_by_schedule(state, &state.objects()["backupschedule/hourly"]);
         let active = active(state);
         let due: Vec<Backup> = to_start(&active, &[], 0).into_iter().cloned().collect();
         assert_eq!((run_condition(&all).reason, due.len()), (reason, due_count));

@@ -66,10 +66,10 @@ pub fn balance(
     now_ms: u64,
     trigger: RebalanceTrigger,
 ) -> BalancePlan {
-    run_passes(state, loads, now_ms, trigger).finish()
+    run_balancer_passes(state, loads, now_ms, trigger).finish()
 }
 
-fn run_passes<'a>(
+fn run_balancer_passes<'a>(
     state: &'a State,
     loads: &'a ClusterLoad,
     now_ms: u64,
@@ -79,7 +79,7 @@ fn run_passes<'a>(
     planner.run(capacity::free_capacity);
     planner.run(rules::restore_hard_rules);
     planner.run(relief::relieve);
-    if !planner.is_quiet {
+    if !planner.in_quiet_hours {
         planner.run(rules::improve_soft_rules);
     }
     if state.balancer().mode == BalancerMode::Consolidate {

@@ -24,7 +24,10 @@ pub fn chain<'a>(state: &'a State, first: &'a Checkpoint) -> impl Iterator<Item 
 }
 
 /// The task's in-progress checkpoint, if any.
-pub(crate) fn in_progress<'a>(state: &'a State, task: &TaskId) -> Option<&'a Checkpoint> {
+pub(crate) fn checkpoint_in_progress<'a>(
+    state: &'a State,
+    task: &TaskId,
+) -> Option<&'a Checkpoint> {
     state
         .checkpoints()
         .values()
@@ -143,11 +146,11 @@ pub(crate) fn start_source<'a>(
 ) -> StartSource<'a> {
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);
-        let fits = |checkpointed: &Template| {
+        let matches_current_template = |checkpointed: &Template| {
             template.is_some_and(|current| checkpointed.can_update_in_place(current))
         };
         let why = match state.checkpoint(name) {
-            Some(chosen) if fits(&chosen.subject.spec.template) => {
+            Some(chosen) if matches_current_template(&chosen.subject.spec.template) => {
                 return StartSource::Checkpoint(chosen);
             }
             Some(_) => format!("checkpoint {name} was taken with a different template"),
@@ -160,7 +163,7 @@ pub(crate) fn start_source<'a>(
     let was_on_lost_node = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
     match workload.spec.node_loss() {
         NodeLossPolicy::Restore if was_on_lost_node && task.desired == DesiredState::Run => {
-            newest(state, task, workload)
+            newest_checkpoint_or_image(state, task, workload)
         }
         NodeLossPolicy::Restore | NodeLossPolicy::Restart | NodeLossPolicy::Wait => {
             StartSource::Image
@@ -168,8 +171,12 @@ pub(crate) fn start_source<'a>(
     }
 }
 
-/// The newest checkpoint that the task could be restored from now.
-fn newest<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
+/// Chooses the newest checkpoint that the task could be restored from now, or else its image.
+fn newest_checkpoint_or_image<'a>(
+    state: &'a State,
+    task: &Task,
+    workload: &Workload,
+) -> StartSource<'a> {
     let found = state.checkpoints().values().filter(|c| {
         // Ignore earlier revisions, even with the same template: restarting a workload is meant to
         // discard its state.
@@ -198,7 +205,7 @@ pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Chec
         return None;
     }
 
-    newest(state, task, workload).checkpoint()
+    newest_checkpoint_or_image(state, task, workload).checkpoint()
 }
 
 /// The capabilities that a node needs to restore a checkpoint: those of the node that took it, as

@@ -40,7 +40,7 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 pub use recovery::Backup;
 pub use setup::RaftConfig;
 use setup::{check_config, decode, empty_snapshot, first_snapshot, raft_config};
-use timeouts::{mix, pin_election_timeout};
+use timeouts::{mix, seed_election_timeout};
 
 use crate::apply::{apply, apply_noop};
 use crate::codec;
@@ -58,7 +58,7 @@ pub struct RaftReplica {
     raw: RawNode<MemoryLog>,
     state: State,
     config: RaftConfig,
-    tickets: u64,
+    issued_tickets: u64,
     /// The Raft term and the caller's request handle of each pending proposal, by log index.
     proposals: BTreeMap<u64, (u64, Ticket)>,
     /// Linearizable reads that Raft has confirmed, each waiting for its log index to be applied.
@@ -122,13 +122,13 @@ impl RaftReplica {
         let raft = raft_config(&config, log.snapshot_index());
         raft.validate()?;
         let mut raw = RawNode::new(&raft, log, logger)?;
-        pin_election_timeout(&mut raw, config.seed);
+        seed_election_timeout(&mut raw, config.seed);
 
         Ok(RaftReplica {
             raw,
             state,
             config,
-            tickets: 0,
+            issued_tickets: 0,
             proposals: BTreeMap::new(),
             confirmed_reads: Vec::new(),
             reads: Vec::new(),
@@ -186,7 +186,7 @@ impl RaftReplica {
 
         let persist = Persist { snapshot: Some(snapshot.into()), ..Persist::default() };
         let pending = Effects { persist, restored: true, ..Effects::default() };
-        *self = RaftReplica { pending, tickets: self.tickets, ..replica };
+        *self = RaftReplica { pending, issued_tickets: self.issued_tickets, ..replica };
         Ok(())
     }
 
@@ -257,7 +257,7 @@ impl RaftReplica {
             self.promote_learner();
         }
 
-        pin_election_timeout(&mut self.raw, self.config.seed);
+        seed_election_timeout(&mut self.raw, self.config.seed);
     }
 
     /// Processes a Raft message from another voter.
@@ -285,14 +285,15 @@ impl RaftReplica {
             return Err(StepError::Raft(raft::Error::ProposalDropped));
         }
         // A message that reveals a forked or lost log never reaches Raft.
-        if !self.screen_message(&header, &message) {
+        let may_reach_raft = self.screen_message(&header, &message);
+        if !may_reach_raft {
             return Ok(());
         }
 
         let stepped = self.raw.step(message);
         // raft-rs may have drawn a random election timeout, even if the step has failed. Replace it
         // with a seeded one, so that simulations are reproducible.
-        pin_election_timeout(&mut self.raw, self.config.seed);
+        seed_election_timeout(&mut self.raw, self.config.seed);
         Ok(stepped?)
     }
 
@@ -426,7 +427,7 @@ impl RaftReplica {
         // that may be sent before the entries are on disk.
         effects.early = self.envelopes(ready.take_messages());
         if !ready.snapshot().is_empty() {
-            self.restore(ready.snapshot().clone(), effects)?;
+            self.install_leader_snapshot(ready.snapshot().clone(), effects)?;
         }
 
         for entry in ready.take_committed_entries().iter() {
@@ -465,7 +466,7 @@ impl RaftReplica {
         // After a membership change, the commit index is persisted after all. Otherwise a restart
         // could need the vote of a removed scheduler, which may be gone, to commit its removal
         // again.
-        let has_membership_changed = self.reconfigure()?;
+        let has_membership_changed = self.apply_conf_changes()?;
         if has_membership_changed {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
@@ -473,9 +474,9 @@ impl RaftReplica {
         self.raw.advance_apply();
 
         // If a snapshot has finished, the leader has all schedulers compare their state hashes.
-        self.propose_comparison();
-        // Replace any random election timeout with a seeded one, for reproducible simulations.
-        pin_election_timeout(&mut self.raw, self.config.seed);
+        self.propose_hash_comparison_if_due();
+        // raft-rs may have drawn a random timeout, which would make simulations irreproducible.
+        seed_election_timeout(&mut self.raw, self.config.seed);
 
         Ok(())
     }
@@ -506,7 +507,7 @@ impl RaftReplica {
         if is_snapshot_due && !self.is_serializing_snapshot {
             self.is_serializing_snapshot = true;
             self.uncompacted_bytes = 0;
-            effects.draft = Some(self.draft());
+            effects.snapshot_draft = Some(self.draft());
         }
 
         Ok(())
@@ -567,7 +568,11 @@ impl RaftReplica {
     }
 
     /// Replaces the local cluster state and Raft log with a Raft snapshot from the leader.
-    fn restore(&mut self, snapshot: Snapshot, effects: &mut Effects) -> Result<(), FatalError> {
+    fn install_leader_snapshot(
+        &mut self,
+        snapshot: Snapshot,
+        effects: &mut Effects,
+    ) -> Result<(), FatalError> {
         let state = codec::decode_state(&snapshot.data)?;
         if let Err(LogMismatch::Behind { seen }) =
             state.identity().check_contains(self.state.identity().position().as_ref())
@@ -617,7 +622,7 @@ impl RaftReplica {
     /// On the leader, proposes that all schedulers compare the state hash of the latest Raft
     /// snapshot, to detect divergence. A lost proposal isn't retried, because the next snapshot is
     /// compared anyway.
-    fn propose_comparison(&mut self) {
+    fn propose_hash_comparison_if_due(&mut self) {
         if std::mem::take(&mut self.must_propose_comparison)
             && self.is_active_leader()
             && let Some((index, digest)) = self.own_hash
@@ -713,8 +718,8 @@ impl RaftReplica {
     }
 
     fn ticket(&mut self) -> Ticket {
-        self.tickets += 1;
-        Ticket(self.tickets)
+        self.issued_tickets += 1;
+        Ticket(self.issued_tickets)
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn choose(
     spec: &WorkloadSpec,
 ) -> Result<Option<FloatingIp>, String> {
     let Some(request) = &spec.floating_ip else { return Ok(None) };
-    let candidates = candidates(state, &task.workload, request)?;
+    let candidates = candidate_addresses(state, &task.workload, request)?;
     let holders = holders(state);
     if let Some(held) = candidates.iter().find(|ip| holders.get(&ip.address) == Some(&task)) {
         return Ok(Some(*held));
@@ -46,7 +46,7 @@ pub(crate) fn choose(
     let network = free.peek().map(|ip| ip.network);
     let best = free
         .filter(|ip| Some(ip.network) == network)
-        .min_by_key(|ip| preference(state, task, ip.address));
+        .min_by_key(|ip| address_rank(state, task, ip.address));
 
     match (best, request) {
         (Some(ip), _) => Ok(Some(*ip)),
@@ -62,23 +62,23 @@ pub(crate) fn choose(
 /// How much a task prefers a free address; the best sorts first. The numbers are positions in the
 /// list of released addresses.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Preference {
+enum AddressRank {
     FormerlyOwn(usize),
     Unused,
     ReleasedByOther(usize),
 }
 
-fn preference(state: &State, task: &TaskId, address: Ipv4Addr) -> Preference {
+fn address_rank(state: &State, task: &TaskId, address: Ipv4Addr) -> AddressRank {
     for (position, (released, holder)) in state.tables().released_floating_ips.iter().enumerate() {
         if *released == address {
             return if holder == task {
-                Preference::FormerlyOwn(position)
+                AddressRank::FormerlyOwn(position)
             } else {
-                Preference::ReleasedByOther(position)
+                AddressRank::ReleasedByOther(position)
             };
         }
     }
-    Preference::Unused
+    AddressRank::Unused
 }
 
 /// Refuses a workload whose tasks couldn't all get a floating IP.
@@ -88,8 +88,8 @@ pub(crate) fn check_request(
     spec: &WorkloadSpec,
 ) -> Result<(), Refusal> {
     let Some(request) = &spec.floating_ip else { return Ok(()) };
-    let candidates =
-        candidates(state, name, request).map_err(|problem| Refusal::invalid(FIELD, problem))?;
+    let candidates = candidate_addresses(state, name, request)
+        .map_err(|problem| Refusal::invalid(FIELD, problem))?;
 
     // The workload's own tasks may keep their addresses, so only those of others are taken.
     let mut taken = holders(state);
@@ -125,29 +125,29 @@ pub(crate) fn warning(spec: &WorkloadSpec) -> Option<String> {
 
 /// Returns the addresses that satisfy a request and that no other workload asks for by name. Those
 /// of pools with a schedulable node come first.
-pub(crate) fn candidates(
+pub(crate) fn candidate_addresses(
     state: &State,
-    name: &WorkloadName,
+    workload: &WorkloadName,
     request: &FloatingIpRequest,
 ) -> Result<Vec<FloatingIp>, String> {
     let mut pools = requested_pools(state, request)?;
-    pools.retain(|pool| pool.allows(name.namespace()));
+    pools.retain(|pool| pool.allows(workload.namespace()));
     if pools.is_empty() {
-        return Err(format!("the IpPool's `namespaces` don't include {}", name.namespace()));
+        return Err(format!("the IpPool's `namespaces` don't include {}", workload.namespace()));
     }
     pools.sort_by_cached_key(|pool| !has_schedulable_node(state, pool));
 
-    let reserved: BTreeMap<_, _> =
-        state.claimed_addresses().filter(|(_, other)| *other != name).collect();
+    let claimed_by_others: BTreeMap<_, _> =
+        state.claimed_addresses().filter(|(_, other)| *other != workload).collect();
     let addresses = pools
         .iter()
         .flat_map(|pool| pool.hosts().map(|address| FloatingIp { address, network: pool.network }));
 
     match request {
         FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => {
-            Ok(addresses.filter(|ip| !reserved.contains_key(&ip.address)).collect())
+            Ok(addresses.filter(|ip| !claimed_by_others.contains_key(&ip.address)).collect())
         }
-        FloatingIpRequest::Address(wanted) => match reserved.get(wanted) {
+        FloatingIpRequest::Address(wanted) => match claimed_by_others.get(wanted) {
             Some(other) => Err(format!("{wanted} is in use by workload {other}")),
             None => Ok(addresses.filter(|ip| ip.address == *wanted).collect()),
         },

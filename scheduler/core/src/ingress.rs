@@ -78,7 +78,7 @@ impl<'a> Site<'a> {
     }
 
     /// A digest of everything that the host's configuration is made from.
-    pub fn inputs(&self) -> u64 {
+    pub fn inputs_digest(&self) -> u64 {
         let routes: Vec<_> = self
             .routes
             .iter()
@@ -113,7 +113,8 @@ impl<'a> Site<'a> {
         }
 
         // A status that was recorded for an earlier configuration says nothing about this one.
-        let Some(status) = self.status().filter(|status| status.inputs == self.inputs()) else {
+        let Some(status) = self.status().filter(|status| status.inputs == self.inputs_digest())
+        else {
             return Condition::unmet(
                 READY,
                 "Pending",

@@ -83,12 +83,12 @@ struct Session {
     number: u64,
     /// Start of the current gap-free series of heartbeats. `None` if this leader hasn't had a
     /// heartbeat in this agent session.
-    since_ms: Option<u64>,
+    contact_since_ms: Option<u64>,
     last_heartbeat_ms: u64,
     /// Only the first heartbeat shows that the node has received its welcome.
-    has_beaten: bool,
+    has_sent_heartbeat: bool,
     /// The node is known to have heard from this leader after this time.
-    answered_ms: u64,
+    heard_leader_after_ms: u64,
     /// When this leader first saw the node's loss in the log.
     lost_ms: Option<u64>,
     /// Generation (Raft log index) of the latest assignment that the node has acknowledged.
@@ -103,10 +103,10 @@ impl Session {
     fn unseen(number: u64, last_heartbeat_ms: u64) -> Session {
         Session {
             number,
-            since_ms: None,
+            contact_since_ms: None,
             last_heartbeat_ms,
-            has_beaten: false,
-            answered_ms: 0,
+            has_sent_heartbeat: false,
+            heard_leader_after_ms: 0,
             lost_ms: None,
             acked_generation: 0,
             lost: false,
@@ -152,7 +152,8 @@ impl LivenessTracker {
     pub fn registered(&mut self, node: &NodeName, number: u64, now_ms: u64) {
         let over = |old: &Session| old.number > number || (old.number == number && old.lost);
         if !self.sessions.get(node).is_some_and(over) {
-            let begun = Session { since_ms: Some(now_ms), ..Session::unseen(number, now_ms) };
+            let begun =
+                Session { contact_since_ms: Some(now_ms), ..Session::unseen(number, now_ms) };
             self.sessions.insert(node.clone(), begun);
         }
     }
@@ -177,20 +178,20 @@ impl LivenessTracker {
             return HeartbeatAction::Close;
         }
 
-        // `since_ms` is the start of continuous contact, which the leader needs before it counts on
-        // this node to tell others that there is a leader. Contact counts from the first heartbeat,
-        // not from the registration, and starts over after each gap.
+        // The leader counts on this node to tell others that there is a leader only after a time of
+        // continuous contact. That counts from the first heartbeat, not from the registration, and
+        // starts over after each gap.
         let gap_min_ms = self.timing.lease_ms / 2;
         let follows_gap = now_ms.saturating_sub(tracked.last_heartbeat_ms) >= gap_min_ms;
-        if follows_gap || !tracked.has_beaten || tracked.since_ms.is_none() {
-            tracked.since_ms = Some(now_ms);
+        if follows_gap || !tracked.has_sent_heartbeat || tracked.contact_since_ms.is_none() {
+            tracked.contact_since_ms = Some(now_ms);
         }
-        tracked.has_beaten = true;
+        tracked.has_sent_heartbeat = true;
 
         // If the node has received the acknowledgment of its previous heartbeat, that proves that
         // it has heard from this leader since the previous heartbeat arrived.
         if !heartbeat.is_unanswered {
-            tracked.answered_ms = tracked.last_heartbeat_ms;
+            tracked.heard_leader_after_ms = tracked.last_heartbeat_ms;
         }
 
         tracked.last_heartbeat_ms = now_ms;
@@ -327,12 +328,13 @@ impl LivenessTracker {
     fn is_steady(&self, node: &NodeName, now_ms: u64) -> bool {
         let lease_ms = self.timing.lease_ms + self.timing.lease_ms / 4;
         self.sessions.get(node).is_some_and(|session| {
-            let long =
-                session.since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= lease_ms);
+            let long = session
+                .contact_since_ms
+                .is_some_and(|since| now_ms.saturating_sub(since) >= lease_ms);
             let lately =
                 now_ms.saturating_sub(session.last_heartbeat_ms) < self.timing.lease_ms / 2;
             let has_heard =
-                now_ms.saturating_sub(session.answered_ms) < self.timing.lease_ms / 4 * 3;
+                now_ms.saturating_sub(session.heard_leader_after_ms) < self.timing.lease_ms / 4 * 3;
             long && lately && has_heard && !session.lost
         })
     }
@@ -379,7 +381,7 @@ impl LivenessTracker {
             let is_late =
                 now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.lease_ms / 4 * 3;
             // A silent node stays silent across an election until the new leader hears from it.
-            let is_unheard = session.since_ms.is_none();
+            let is_unheard = session.contact_since_ms.is_none();
             let silent = is_late || (node.silent && is_unheard);
             if silent != node.silent {
                 changes.push(Op::RecordSilence {
@@ -395,7 +397,7 @@ impl LivenessTracker {
     /// Time since this leader last had a heartbeat from a node. `None` if it never did, or if it
     /// has declared the node lost.
     pub fn age_ms(&self, node: &NodeName, now_ms: u64) -> Option<u64> {
-        let heard = |session: &&Session| !session.lost && session.since_ms.is_some();
+        let heard = |session: &&Session| !session.lost && session.contact_since_ms.is_some();
         let session = self.sessions.get(node).filter(heard)?;
         Some(now_ms.saturating_sub(session.last_heartbeat_ms))
     }

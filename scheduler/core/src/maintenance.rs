@@ -256,7 +256,7 @@ pub fn decide(
     let change = match step_status(state, running, node, observed, now_ms) {
         StepStatus::Done => {
             // The leader hands over before its own machine goes down.
-            if let Some(new_leader) = successor(state, running, node, observed) {
+            if let Some(new_leader) = leader_to_hand_over_to(state, running, node, observed) {
                 return Some(MaintenanceAction::TransferLeadership(new_leader));
             }
             MaintenanceChange::Advance { attempt }
@@ -296,7 +296,7 @@ fn has_step_timed_out(running: &Maintenance, now_ms: u64) -> bool {
 
 /// Returns the scheduler that must take over before the next step, preferring one whose machine is
 /// done.
-fn successor(
+fn leader_to_hand_over_to(
     state: &State,
     running: &Maintenance,
     node: &Node,
@@ -325,15 +325,13 @@ fn step_status(
 
     match running.step {
         MaintenanceStep::Waiting => match blocker(state, spec, node, observed) {
-            Some(why) => blocked_or_waiting(state, node, why),
+            Some(why) => blocked_unless_awaiting_budget(state, node, why),
             None => StepStatus::Done,
         },
-        MaintenanceStep::Recovering => {
-            unhealthy(state, node, observed, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
-        }
-        MaintenanceStep::Returning => {
-            degraded(state, running, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
-        }
+        MaintenanceStep::Recovering => reason_node_not_recovered(state, node, observed, now_ms)
+            .map_or(StepStatus::Done, StepStatus::Waiting),
+        MaintenanceStep::Returning => reason_workloads_not_recovered(state, running, now_ms)
+            .map_or(StepStatus::Done, StepStatus::Waiting),
         // The boot ID changes with each boot.
         MaintenanceStep::Rebooting if node.info.boot_id != running.boot_id => StepStatus::Done,
 
@@ -374,8 +372,7 @@ fn status_from_answer(
     let spec = &running.spec;
     let awaits_connections = running.step == MaintenanceStep::Connections;
     let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
-    let has_timed_out = elapsed >= spec.connections_timeout;
-    let connections_timed_out = awaits_connections && has_timed_out;
+    let is_past_connections_timeout = elapsed >= spec.connections_timeout;
 
     let Some(answer) = &observed.answer else {
         let message = format!("{name} doesn't respond");
@@ -394,13 +391,14 @@ fn status_from_answer(
         AgentAnswer::Failed(why) => StepStatus::Failed(format!("on {name}: {why}")),
         AgentAnswer::HookPending(task) => {
             let message = format!("the hook hasn't moved the floating IP of {task} yet");
-            if has_timed_out {
+            if is_past_connections_timeout {
                 StepStatus::Failed(format!("{message}; see `clusterctl get events`, and resume"))
             } else {
                 StepStatus::Waiting(message)
             }
         }
-        AgentAnswer::Busy(activity) if !connections_timed_out => {
+        // The command is still running, or the connections have time left to close.
+        AgentAnswer::Busy(activity) if !awaits_connections || !is_past_connections_timeout => {
             StepStatus::Waiting(activity.clone())
         }
         // Connections are still open after their timeout, and the user hasn't allowed cutting them.
@@ -421,7 +419,7 @@ fn status_from_answer(
 
 /// A step isn't blocked, only waiting, while one of the node's tasks waits for its disruption
 /// budget.
-fn blocked_or_waiting(state: &State, node: &Node, why: String) -> StepStatus {
+fn blocked_unless_awaiting_budget(state: &State, node: &Node, why: String) -> StepStatus {
     if waits_for_budget(state, &node.name) {
         StepStatus::Waiting(why)
     } else {
@@ -440,7 +438,9 @@ pub fn shutdown_progress(state: &State, node: &Node) -> (bool, String) {
 
 fn drain_status(state: &State, node: &Node) -> StepStatus {
     match of_node(state, node).into_iter().find(|condition| condition.kind == DRAINED) {
-        Some(condition) if condition.failed => blocked_or_waiting(state, node, condition.message),
+        Some(condition) if condition.failed => {
+            blocked_unless_awaiting_budget(state, node, condition.message)
+        }
         Some(condition) if !condition.status => StepStatus::Waiting(condition.message),
         Some(_) | None if is_needed_as_witness(state, node) => StepStatus::Waiting(format!(
             "waiting for the other node to stop relying on {}",
@@ -470,9 +470,14 @@ fn is_needed_as_witness(state: &State, node: &Node) -> bool {
         && in_use.any(|members| members.len() > 1 && members.contains(&node.name))
 }
 
-/// Returns what hasn't come back yet on a machine.
+/// Returns a message about the first thing on a node's machine that doesn't work again yet, if any.
 /// Missing CRIU counts only if another node has it, since a cluster may do without.
-fn unhealthy(state: &State, node: &Node, observed: &Observation, now_ms: u64) -> Option<String> {
+fn reason_node_not_recovered(
+    state: &State,
+    node: &Node,
+    observed: &Observation,
+    now_ms: u64,
+) -> Option<String> {
     let name = &node.name;
     if !node.is_responsive() {
         Some(format!("waiting for the agent of {name}"))
@@ -497,7 +502,11 @@ fn unhealthy(state: &State, node: &Node, observed: &Observation, now_ms: u64) ->
 }
 
 /// Returns what a machine's turn has weakened, so that the next must wait.
-fn degraded(state: &State, running: &Maintenance, now_ms: u64) -> Option<String> {
+fn reason_workloads_not_recovered(
+    state: &State,
+    running: &Maintenance,
+    now_ms: u64,
+) -> Option<String> {
     for group in VolumeGroup::all(state) {
         let volume = group.first();
         if volume.retired_replica.is_some() && state.is_ready(&volume.node) {

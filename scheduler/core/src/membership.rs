@@ -130,7 +130,7 @@ impl Members {
             MembershipChange::Add { address, nonce, .. } => {
                 // The nonce identifies the scheduler's process. With the same nonce, this is a
                 // retry. With another, the member has lost its data, and may not reuse its ID.
-                self.check_unused(id, *nonce)?;
+                self.check_id_available(id, *nonce)?;
                 next.current.entry(id).or_insert(Member {
                     address: *address,
                     is_voter: false,
@@ -156,7 +156,7 @@ impl Members {
         Ok(next)
     }
 
-    fn check_unused(&self, id: u64, nonce: u64) -> Result<(), MembershipError> {
+    fn check_id_available(&self, id: u64, nonce: u64) -> Result<(), MembershipError> {
         if self.current.get(&id).is_some_and(|member| member.nonce != nonce) {
             return Err(MembershipError::LostData { id, unused: self.unused_id() });
         }

@@ -118,7 +118,7 @@ pub(crate) fn limit_scopes<'a>(
 ///
 /// Migrations that the lane overtakes don't count. Neither does a committed migration with a lost
 /// target node, because the target may never come back to finish it.
-pub(crate) fn in_progress<'a>(
+pub(crate) fn count_by_scope<'a>(
     state: &'a State,
     lane: Lane<'_>,
     now_ms: u64,
@@ -150,7 +150,7 @@ pub(crate) fn can_start(
     limit: impl Fn(LimitScope<'_>) -> u32,
 ) -> bool {
     let Some(first) = members.first() else { return false };
-    let busy = in_progress(state, Lane::of(first), state.clock_ms());
+    let busy = count_by_scope(state, Lane::of(first), state.clock_ms());
     let has_capacity =
         |scope: LimitScope<'_>| busy.get(&scope).copied().unwrap_or(0) < limit(scope);
     let open = |node: &NodeName| state.node(node).is_some_and(|node| node.is_schedulable());

@@ -70,11 +70,11 @@ pub struct TaskRequirements {
     /// The volumes that a migrating task takes along.
     pub volumes: VolumeTransfer,
     /// Nodes that haven't finished cleaning up after an earlier migration of the task.
-    pub leftovers: Vec<(NodeName, MigrationId)>,
+    pub uncleaned_sources: Vec<(NodeName, MigrationId)>,
     /// Nodes where another task has one of the device numbers that the task must keep.
     pub device_clashes: Vec<(NodeName, TaskId)>,
     /// The only node where the task can start, if its volumes or its daemon workload pin it to one.
-    pub pinned: Option<PinnedNode>,
+    pub pinned_node: Option<PinnedNode>,
     /// Host directories that the node must offer.
     pub host_paths: Vec<String>,
     /// Whether the task has an ingress or egress network policy, which requires a firewall on the
@@ -119,9 +119,9 @@ impl TaskRequirements {
             restore: None,
             source_node: None,
             volumes: VolumeTransfer::default(),
-            leftovers: Vec::new(),
+            uncleaned_sources: Vec::new(),
             device_clashes: Vec::new(),
-            pinned: None,
+            pinned_node: None,
             host_paths: host_paths.map(|host| host.path.clone()).collect(),
             firewall: false,
             floating_ip: Ok(None),
@@ -154,24 +154,24 @@ impl TaskRequirements {
         // A daemon's task is pinned to its node, and any other task to the node of its volumes. A
         // checkpoint brings its own volumes, so the existing ones don't pin a restored task.
         let keeps_volumes = restore.is_none();
-        let mut pinned = daemon_node(state, task);
-        if pinned.is_none() && keeps_volumes {
-            pinned = volume_node(state, task, spec);
+        let mut pinned_node = daemon_node(state, task);
+        if pinned_node.is_none() && keeps_volumes {
+            pinned_node = volume_node(state, task, spec);
         }
 
         // On its pinned node, the task's existing volumes have their space reserved already.
         // Anywhere else, they need all of it.
-        let volume_bytes = if pinned.is_some() && keeps_volumes {
+        let volume_bytes = if pinned_node.is_some() && keeps_volumes {
             extra_volume_bytes(&spec.template, |name| reserved_bytes(state, task, name))
         } else {
             total_volume_bytes(&spec.template)
         };
 
         TaskRequirements {
-            leftovers: leftovers(state, task),
+            uncleaned_sources: uncleaned_sources(state, task),
             restore,
             amounts: effective_requests(&spec.template).plus(disk(volume_bytes)),
-            pinned,
+            pinned_node,
             floating_ip: floating_ips::choose(state, task, spec),
             firewall: state.network_policy(task.namespace(), spec).needs_firewall(),
             ..TaskRequirements::of_template(&spec.template)
@@ -180,9 +180,9 @@ impl TaskRequirements {
 
     /// Whether another pending task of the same workload needs the same of a node.
     pub(crate) fn equals_sibling(&self, sibling: &TaskRequirements) -> bool {
-        self.leftovers == sibling.leftovers
+        self.uncleaned_sources == sibling.uncleaned_sources
             && self.restore == sibling.restore
-            && self.pinned == sibling.pinned
+            && self.pinned_node == sibling.pinned_node
             && self.floating_ip == sibling.floating_ip
     }
 
@@ -214,7 +214,7 @@ impl TaskRequirements {
             restore: Some(restore),
             source_node: task.node.clone(),
             floating_ip: Ok(task.floating_ip),
-            leftovers: leftovers(state, &task.id),
+            uncleaned_sources: uncleaned_sources(state, &task.id),
             device_clashes: clashes.map(|(node, other)| (node.clone(), other.clone())).collect(),
             firewall: workload.is_some_and(|workload| {
                 state.network_policy(task.id.namespace(), &workload.spec).needs_firewall()
@@ -270,7 +270,7 @@ fn daemon_node(state: &State, task: &TaskId) -> Option<PinnedNode> {
 
 /// Returns the committed migrations of a task whose source has yet to clean up, each with that
 /// source.
-fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
+fn uncleaned_sources(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
     let committed = MigrationPhase::Committed..MigrationPhase::Cleaned;
 
     state
@@ -284,12 +284,12 @@ fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
 
 /// Checks whether a node can run a task, given the node's `free` resources. This is the part of
 /// [`Constraints::check`] that doesn't depend on which other tasks run there.
-fn check_feasible_with(
+fn check_node_and_capacity(
     needs: &TaskRequirements,
     node: &Node,
     free: ResourceAmounts,
 ) -> Result<(), PlacementBlocker> {
-    match &needs.pinned {
+    match &needs.pinned_node {
         // A pinned task can run only on one node: that of its volumes, or a daemon task's own.
         // Cordons, taints and affinity are therefore not checked. A task with volumes starts there,
         // and can then migrate.
@@ -307,7 +307,9 @@ fn check_feasible_with(
         params::check_target(restore, &node.info.capabilities)?;
     }
     // A task can't return to a node that has yet to clean up after migrating it away.
-    if let Some((_, migration)) = needs.leftovers.iter().find(|(name, _)| *name == node.name) {
+    if let Some((_, migration)) =
+        needs.uncleaned_sources.iter().find(|(name, _)| *name == node.name)
+    {
         return Err(PlacementBlocker::Leftover { migration: *migration });
     }
 
@@ -460,7 +462,7 @@ pub(crate) fn check_capacity(
 impl VolumeGroup<'_> {
     /// Whether a node meets the placement constraints of the task that owns these volumes, such as
     /// labels, taints, host paths and size.
-    pub(crate) fn suits_task(&self, node: &Node) -> bool {
+    pub(crate) fn task_could_run_on(&self, node: &Node) -> bool {
         let Some(spec) = self.spec() else { return true };
         let needs = TaskRequirements {
             floating_ip: Ok(self.floating_ip()),

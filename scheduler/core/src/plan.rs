@@ -103,7 +103,7 @@ pub struct Plan {
     /// The planned commands, in the order in which they must be proposed to Raft.
     pub steps: Vec<PlanStep>,
     /// Tasks for which this reconciliation pass has already planned a command.
-    tasks: BTreeSet<TaskId>,
+    handled_tasks: BTreeSet<TaskId>,
     /// Workloads whose rolling update this plan marks as failed. Their tasks get no further steps
     /// in this plan, because a rollback changes the template that those steps would be based on.
     failed_updates: BTreeSet<WorkloadName>,
@@ -156,7 +156,7 @@ impl Plan {
         }
 
         if !victims.is_empty() {
-            self.tasks.extend(victims.iter().cloned());
+            self.handled_tasks.extend(victims.iter().cloned());
             let preemption = Preemption { pending: task.clone(), node, victims };
             self.push(Op::Preempt(preemption), reason.to_string());
         }
@@ -165,7 +165,8 @@ impl Plan {
     /// Adds a step for a task, unless the plan already has one for it: the first planning stage to
     /// decide about a task wins.
     fn push_for(&mut self, task: &TaskId, op: Op, reason: impl Into<String>) {
-        if !self.failed_updates.contains(&task.workload) && self.tasks.insert(task.clone()) {
+        if !self.failed_updates.contains(&task.workload) && self.handled_tasks.insert(task.clone())
+        {
             self.push(op, reason);
         }
     }

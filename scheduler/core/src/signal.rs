@@ -2,7 +2,7 @@
 
 use dray_model::ids::TaskId;
 
-use crate::checkpoints::in_progress;
+use crate::checkpoints::checkpoint_in_progress;
 use crate::refusal::Refusal;
 use crate::state::State;
 
@@ -21,7 +21,7 @@ pub fn check_signal(state: &State, id: &TaskId) -> Result<(), Refusal> {
     if let Some(migration) = task.migration {
         return Err(Refusal::AlreadyMigrating { task: id.clone(), migration });
     }
-    if let Some(taking) = in_progress(state, id) {
+    if let Some(taking) = checkpoint_in_progress(state, id) {
         return Err(Refusal::BeingCheckpointed {
             task: id.clone(),
             checkpoint: taking.name.clone(),

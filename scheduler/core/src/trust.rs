@@ -246,7 +246,7 @@ impl Trust {
         };
 
         let claimed = Claims::of(&info).machine;
-        if let Some(claims) = claimed.other_address(allowed) {
+        if let Some(claims) = claimed.describe_address_change(allowed) {
             return Err(TrustError::NotApproved { node: node.clone(), claims });
         }
 
@@ -259,29 +259,29 @@ impl Enrollment {
     /// Returns what the node claims beyond what an admin has allowed: another address, other labels
     /// or more capacity. Returns `None` if there is nothing, or if the node has made no claim yet.
     pub fn unapproved(&self) -> Option<UnapprovedClaims> {
-        let Claims { labels, machine } = self.claims.as_ref()?;
+        let Claims { labels: claimed_labels, machine: claimed } = self.claims.as_ref()?;
         let allowed = self.machine.as_ref()?;
-        let other_address = machine.other_address(allowed);
+        let address_change = claimed.describe_address_change(allowed);
 
         let added_labels =
-            labels.iter().filter(|(key, value)| self.labels.get(*key) != Some(value));
-        let removed_labels = self.labels.keys().filter(|key| !labels.contains_key(*key));
+            claimed_labels.iter().filter(|(key, value)| self.labels.get(*key) != Some(value));
+        let removed_labels = self.labels.keys().filter(|key| !claimed_labels.contains_key(*key));
         let mut labels_and_capacity: Vec<_> =
             added_labels.map(|(key, value)| format!("label {key}={value}")).collect();
         labels_and_capacity.extend(removed_labels.map(|key| format!("no label {key}")));
-        labels_and_capacity.extend(machine.excess(allowed));
-        if other_address.is_none() && labels_and_capacity.is_empty() {
+        labels_and_capacity.extend(claimed.excess(allowed));
+        if address_change.is_none() && labels_and_capacity.is_empty() {
             return None;
         }
 
-        let addresses = if other_address.is_some() {
-            Some((machine.peer_address, machine.underlay_ip))
+        let addresses = if address_change.is_some() {
+            Some((claimed.peer_address, claimed.underlay_ip))
         } else {
             None
         };
         let labels_or_capacity = !labels_and_capacity.is_empty();
         let descriptions: Vec<String> =
-            other_address.into_iter().chain(labels_and_capacity).collect();
+            address_change.into_iter().chain(labels_and_capacity).collect();
 
         Some(UnapprovedClaims { addresses, labels_or_capacity, text: descriptions.join(", ") })
     }
@@ -309,7 +309,7 @@ impl Claims {
 }
 
 impl Machine {
-    fn other_address(&self, allowed: &Machine) -> Option<String> {
+    fn describe_address_change(&self, allowed: &Machine) -> Option<String> {
         let Machine { peer_address, underlay_ip, .. } = self;
         let differs = (peer_address, underlay_ip) != (&allowed.peer_address, &allowed.underlay_ip);
         differs.then(|| {
@@ -337,16 +337,16 @@ impl Machine {
         let limit = allowed.capacity;
 
         let mut excess = Vec::new();
-        if exceeds(claimed.cpu_millis, limit.cpu_millis) {
+        if exceeds_with_tolerance(claimed.cpu_millis, limit.cpu_millis) {
             excess.push(format!("{} CPU", CpuMillis(claimed.cpu_millis)));
         }
-        if exceeds(claimed.memory_bytes, limit.memory_bytes) {
+        if exceeds_with_tolerance(claimed.memory_bytes, limit.memory_bytes) {
             excess.push(format!("{} memory", MemoryBytes(claimed.memory_bytes)));
         }
-        if exceeds(claimed.pids, limit.pids) {
+        if exceeds_with_tolerance(claimed.pids, limit.pids) {
             excess.push(format!("{} processes", claimed.pids));
         }
-        if exceeds(claimed.disk_bytes, limit.disk_bytes) {
+        if exceeds_with_tolerance(claimed.disk_bytes, limit.disk_bytes) {
             excess.push(match claimed.disk_bytes {
                 u64::MAX => "unlimited disk".into(),
                 bytes => format!("{} disk", MemoryBytes(bytes)),
@@ -354,7 +354,7 @@ impl Machine {
         }
 
         for (name, &count) in &self.counted {
-            if exceeds(count, allowed.counted.get(name).copied().unwrap_or(0)) {
+            if exceeds_with_tolerance(count, allowed.counted.get(name).copied().unwrap_or(0)) {
                 excess.push(format!("{count} {name}"));
             }
         }
@@ -363,6 +363,6 @@ impl Machine {
     }
 }
 
-fn exceeds(claimed: u64, allowed: u64) -> bool {
+fn exceeds_with_tolerance(claimed: u64, allowed: u64) -> bool {
     claimed > allowed.saturating_add(allowed / 20)
 }

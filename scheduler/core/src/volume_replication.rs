@@ -219,7 +219,7 @@ impl<'a> VolumeGroup<'a> {
 
     /// Whether a node has the disk capacity for a replica of this volume group. False even for the
     /// node that already holds the replica, if the volumes have outgrown its disk.
-    pub(crate) fn fits(&self, node: &Node) -> bool {
+    pub(crate) fn fits_disk_of(&self, node: &Node) -> bool {
         let needed =
             self.state.used(&node.name).disk_bytes.saturating_add(self.bytes_needed_on(&node.name));
         needed <= node.info.allocatable().disk_bytes
@@ -227,9 +227,13 @@ impl<'a> VolumeGroup<'a> {
 
     /// Whether this volume group may be moved to `node`.
     pub(crate) fn may_move_to(&self, node: &Node) -> bool {
-        let is_wanted =
-            self.destination().map_or_else(|| self.suits_task(node), |wanted| *wanted == node.name);
-        is_wanted && node.is_schedulable() && node.name != self.first().node && self.fits(node)
+        let is_wanted = self
+            .destination()
+            .map_or_else(|| self.task_could_run_on(node), |wanted| *wanted == node.name);
+        is_wanted
+            && node.is_schedulable()
+            && node.name != self.first().node
+            && self.fits_disk_of(node)
     }
 
     /// The replication lag: the period of writes that a volume replica lacks, assuming that the
@@ -243,11 +247,11 @@ impl<'a> VolumeGroup<'a> {
     /// The lag that decides about a failover. It stops growing when the task's lease on a lost node
     /// ends.
     pub fn current_lag(&self, replica: &VolumeReplica, now_ms: u64) -> Duration {
-        Self::lag(replica, self.last_write_ms().unwrap_or(now_ms).min(now_ms))
+        Self::lag(replica, self.lost_primary_writes_until_ms().unwrap_or(now_ms).min(now_ms))
     }
 
     /// The latest time at which the task can write to its volumes, if their node is lost.
-    pub(crate) fn last_write_ms(&self) -> Option<u64> {
+    pub(crate) fn lost_primary_writes_until_ms(&self) -> Option<u64> {
         let primary = self.state.node(&self.first().node)?;
         let is_unfenced = self.task().is_some_and(|task| {
             task.node.is_some() && !self.state.epoch_grants().on_node_loss(&task.id).is_leased()
@@ -267,11 +271,8 @@ impl<'a> VolumeGroup<'a> {
     /// Returns the first blocker: the primary's node isn't lost, no complete volume replica is on a
     /// ready node, its lag exceeds `maxLag`, or losing writes needs a user's consent.
     pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
-        // `last_write_ms` is when the task's lease on the lost primary ends, and `None` unless that
-        // node is lost. The time may still be in the future, so the lag below counts only until
-        // now.
-        let last_write_ms = self
-            .last_write_ms()
+        let writes_until_ms = self
+            .lost_primary_writes_until_ms()
             .ok_or_else(|| FailoverBlocker::PrimaryReady(self.first().node.clone()))?;
         let replica = self.complete_replica().ok_or(FailoverBlocker::NoCompleteReplica)?;
         let node = replica.node.clone();
@@ -279,20 +280,32 @@ impl<'a> VolumeGroup<'a> {
             return Err(FailoverBlocker::ReplicaLost(node));
         }
 
-        let lag = Self::lag(replica, last_write_ms.min(self.state.clock_ms()));
-        // The task may write until its lease ends, so the lease's length is part of the lag. A user
-        // who sets `maxLag` must allow for that. The default limit is extended by the lease here.
-        let mut max_lag = self.policy().unwrap_or_default().max_lag;
-        if !self.spec().is_some_and(WorkloadSpec::has_max_lag) {
-            max_lag = max_lag.saturating_add(Duration::from_millis(self.lease_ms()));
+        // The task's lease may not have ended yet, in which case the lag counts only until now.
+        let lag = Self::lag(replica, writes_until_ms.min(self.state.clock_ms()));
+        let max_lag = self.max_failover_lag();
+        if lag > max_lag {
+            return Err(FailoverBlocker::TooFarBehind { node, lag, max_lag });
         }
 
-        if lag > max_lag {
-            Err(FailoverBlocker::TooFarBehind { node, lag, max_lag })
-        } else if replica.in_sync || self.spec().is_none_or(WorkloadSpec::accepts_lost_writes) {
-            Ok(replica)
+        let may_lose_writes = !replica.in_sync;
+        let has_consent = self.spec().is_none_or(WorkloadSpec::accepts_lost_writes);
+        if may_lose_writes && !has_consent {
+            return Err(FailoverBlocker::NeedsConsent { node, lag });
+        }
+
+        Ok(replica)
+    }
+
+    /// Returns the highest lag at which a failover is automatic.
+    ///
+    /// The task may write until its lease ends, so the lease's length is part of the lag. A user
+    /// who sets `maxLag` must allow for that. The default limit is extended by the lease.
+    fn max_failover_lag(&self) -> Duration {
+        let max_lag = self.policy().unwrap_or_default().max_lag;
+        if self.spec().is_some_and(WorkloadSpec::has_max_lag) {
+            max_lag
         } else {
-            Err(FailoverBlocker::NeedsConsent { node, lag })
+            max_lag.saturating_add(Duration::from_millis(self.lease_ms()))
         }
     }
 }

@@ -64,7 +64,7 @@ impl WitnessSets {
         known.filter(|since| self.by_entry.keys().next() != Some(since))
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn has_too_many_old_sets(&self) -> bool {
         self.by_entry.len() > OLD_WITNESS_SETS_MAX
     }
 

@@ -158,7 +158,7 @@ impl TestCluster {
                     idle = false;
                     wire.extend(effects.early.iter().map(|message| (*id, message.clone())));
                     self.disks.get_mut(id).unwrap().persist(&effects);
-                    if let Some(draft) = effects.draft {
+                    if let Some(draft) = effects.snapshot_draft {
                         replica.finish_snapshot(draft.finish().unwrap())?;
                     }
 

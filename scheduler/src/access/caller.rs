@@ -54,7 +54,7 @@ pub struct Claim {
     pub call: &'static str,
     pub right: Right,
     /// Whether the request has [`dray_api::access::WITHOUT_ADMIN_HEADER`].
-    pub is_without_admin: bool,
+    pub drops_admin_role: bool,
 }
 
 impl Caller {
@@ -66,7 +66,7 @@ impl Caller {
         let mut identity = identify(cluster, &claim.credential)?;
         // `clusterctl ui` asks for an operator's rights at most, so that its link can't obtain
         // credentials that outlast it.
-        if claim.is_without_admin {
+        if claim.drops_admin_role {
             identity.spec.roles = identity.spec.roles.into_iter().map(at_most_operator).collect();
         }
 
@@ -86,9 +86,9 @@ impl Caller {
         Caller { share: Some(share), ..self }
     }
 
-    /// See [`Share::turn`].
-    pub async fn turn(&self, extra_cost: Duration) -> Option<Turn> {
-        self.share.as_ref()?.turn(extra_cost).await
+    /// See [`Share::wait_for_turn`].
+    pub async fn wait_for_turn(&self, extra_cost: Duration) -> Option<Turn> {
+        self.share.as_ref()?.wait_for_turn(extra_cost).await
     }
 
     pub fn identity(&self) -> &Identity {
@@ -140,7 +140,7 @@ impl Caller {
 
         // A request through `clusterctl ui` has an operator's rights at most, even if its user is
         // an admin. Say so, because the user may well have the missing role.
-        if self.claim.is_without_admin && right.role() == Some(Role::Admin) {
+        if self.claim.drops_admin_role && right.role() == Some(Role::Admin) {
             return Err(denied(format!(
                 "a link of `clusterctl ui` may not {action}, which requires {needed}; use the \
                  command line"
@@ -153,7 +153,7 @@ impl Caller {
     }
 
     /// Returns the namespaces that the call is restricted to, or `None` if it isn't.
-    pub fn namespaces(&self) -> Option<BTreeSet<String>> {
+    pub fn visible_namespaces(&self) -> Option<BTreeSet<String>> {
         let role = self.claim.right.role().filter(|_| self.is_restricted())?;
         Some(self.identity.spec.namespaces(role).map(String::from).collect())
     }
@@ -189,7 +189,7 @@ impl Caller {
     }
 
     /// Records the call in the scheduler's metrics.
-    pub fn record(&self, code: Code, took: Duration) {
+    pub fn record_metrics(&self, code: Code, took: Duration) {
         self.cluster.handle().instruments().record_call(self.claim.call, code, took);
     }
 
@@ -221,7 +221,7 @@ impl Caller {
 
         let (listed, rest) = objects.split_at(objects.len().min(AUDIT_OBJECTS_MAX));
         let more = (!rest.is_empty()).then(|| format!("and {} more", rest.len()));
-        self.append(Entry {
+        self.write_audit_entry(Entry {
             objects: listed.iter().cloned().chain(more).collect(),
             detail: detail.into(),
             ..Entry::default()
@@ -237,7 +237,9 @@ impl Caller {
                 .map_or_else(|| format!("{:?}", status.code()), |known| known.name().into());
             // Other messages may quote the request, and so a secret.
             let detail = if is_denial { status.message().into() } else { String::new() };
-            if let Err(full) = self.append(Entry { error, detail, ..Entry::default() }).await {
+            if let Err(full) =
+                self.write_audit_entry(Entry { error, detail, ..Entry::default() }).await
+            {
                 tracing::warn!(call = self.claim.call, code = ?status.code(), "{}", full.message());
             }
         }
@@ -245,7 +247,7 @@ impl Caller {
 
     /// Adds the caller's details to an audit entry, and writes it. A failure refuses the call,
     /// unless the caller is a cluster admin.
-    async fn append(&self, mut entry: Entry) -> Result<(), Status> {
+    async fn write_audit_entry(&self, mut entry: Entry) -> Result<(), Status> {
         for text in entry.objects.iter_mut().chain([&mut entry.detail]) {
             shorten(text, AUDIT_TEXT_BYTES_MAX);
         }

@@ -94,7 +94,7 @@ impl Shares {
 impl Share {
     /// Waits for a turn that costs `extra_cost` besides its duration. Returns `None` at once if the
     /// user needs none.
-    pub async fn turn(&self, extra_cost: Duration) -> Option<Turn> {
+    pub async fn wait_for_turn(&self, extra_cost: Duration) -> Option<Turn> {
         if !self.is_tenant {
             return None;
         }
@@ -150,11 +150,11 @@ mod tests {
         let [busy, quiet, admin] =
             users.map(|(user, is_tenant)| shares.open(user, is_tenant).unwrap());
 
-        busy.turn(Duration::from_hours(1)).await;
-        admin.turn(Duration::from_hours(1)).await;
+        busy.wait_for_turn(Duration::from_hours(1)).await;
+        admin.wait_for_turn(Duration::from_hours(1)).await;
 
-        let has_turn =
-            [busy, quiet, admin].map(|share| share.turn(CALL_COST).now_or_never().is_some());
+        let has_turn = [busy, quiet, admin]
+            .map(|share| share.wait_for_turn(CALL_COST).now_or_never().is_some());
         assert_eq!(has_turn, [false, true, true]);
     }
 }

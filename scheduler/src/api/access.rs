@@ -96,8 +96,12 @@ impl Api {
     }
 
     /// Like [`Api::authorize`], for a call about the whole cluster that must work without a leader.
-    pub(super) async fn audit_without_leader(&self, validate_only: bool) -> Result<(), Status> {
-        self.authorize_locally(&[], super::WriteOptions::idempotent(validate_only).detail()).await
+    pub(super) async fn authorize_without_leader(&self, validate_only: bool) -> Result<(), Status> {
+        self.authorize_locally(
+            &[],
+            super::WriteOptions::without_request_id(validate_only).audit_detail(),
+        )
+        .await
     }
 
     /// Like [`Api::authorize`], and also records an event, which the object's other users can see.
@@ -141,8 +145,8 @@ impl Api {
     }
 
     /// Returns the namespaces that the call is restricted to, or `None` if it isn't.
-    pub(super) fn namespaces(&self) -> Option<BTreeSet<String>> {
-        self.caller.as_ref()?.namespaces()
+    pub(super) fn visible_namespaces(&self) -> Option<BTreeSet<String>> {
+        self.caller.as_ref()?.visible_namespaces()
     }
 
     pub(super) fn user(&self) -> Option<String> {

@@ -16,7 +16,7 @@ use tonic::{Response, Status};
 
 use super::Api;
 use super::error::{refusal_status, relayed};
-use super::stream::{ResponseStream, produce, relay};
+use super::stream::{ResponseStream, prefix_errors_with_node, produce};
 use crate::access::caller::Caller;
 use crate::access::share::AGENT_CALL_COST;
 use crate::cluster::RpcResult;
@@ -98,7 +98,8 @@ impl AgentConnection {
         &self,
         response: RpcResult<Streaming<T>>,
     ) -> RpcResult<ResponseStream<T>> {
-        let mut responses = relay(self.unwrap_response(response)?, self.node.to_string());
+        let mut responses =
+            prefix_errors_with_node(self.unwrap_response(response)?, self.node.to_string());
         let revoked = OptionFuture::from(self.caller.clone().map(Caller::revoked));
         Ok(produce(|out| async move {
             let copy = async {

@@ -172,7 +172,7 @@ impl Api {
         }
 
         let objects: Vec<_> = items.iter().map(|item| item.change().to_string()).collect();
-        self.authorize(&objects, options.write.detail()).await
+        self.authorize(&objects, options.write.audit_detail()).await
     }
 
     /// Pulls the items' images, has nodes check their containers, and writes the items as one
@@ -331,7 +331,7 @@ impl Api {
         let op = match &item.object {
             Checked::Workload(workload) => {
                 let CheckedWorkload { name, labels, mut spec } = CheckedWorkload::clone(workload);
-                spec.template.default_cpu_baseline(self.cluster.cpu_baseline());
+                spec.template.fill_in_cpu_baseline(self.cluster.cpu_baseline());
                 Op::ApplyWorkload { name, labels, spec: spec.into() }
             }
             Checked::Secret(CheckedSecret { id, entries }) => {

@@ -81,7 +81,7 @@ impl Kind for wire::BackupSchedule {
 
     fn render(view: &mut View<'_>, object: &StoredObject) -> wire::BackupSchedule {
         let spec = object.definition.spec.as_backup_schedule();
-        let all = backups::of_schedule(view.state, object);
+        let all = backups::selected_by_schedule(view.state, object);
         let ready = spec.map(|spec| backups::condition(spec, &all, view.now_ms));
         let conditions = ready.into_iter().chain([backups::run_condition(&all)]).collect();
 

@@ -105,7 +105,7 @@ impl BalancerService for Api {
         }
 
         // `None` means that the caller may see all namespaces.
-        let visible = self.namespaces();
+        let visible = self.visible_namespaces();
         let selects_node = |node: &NodeName| named_nodes.is_empty() || named_nodes.contains(node);
         let selects_task = |task: &TaskId| {
             workload.as_ref().is_none_or(|name| task.workload == *name)

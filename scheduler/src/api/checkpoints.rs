@@ -26,7 +26,7 @@ use super::images::best_receiver;
 use super::kind::{
     Field, Kind, View, created, if_match, own_changes, reads, render_conditions, spelled, text,
 };
-use super::stream::{ResponseStream, forward_until_error, relay};
+use super::stream::{ResponseStream, forward_until_error, prefix_errors_with_node};
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
@@ -113,7 +113,7 @@ impl CheckpointService for Api {
         let request = FetchCheckpointRequest { name: name.into(), digest };
         let response = self.agents.stream_client(&node, address)?.export_checkpoint(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        Ok(Response::new(relay(chunks, node.to_string())))
+        Ok(Response::new(prefix_errors_with_node(chunks, node.to_string())))
     }
 
     async fn import_checkpoint(

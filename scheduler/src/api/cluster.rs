@@ -94,16 +94,18 @@ impl ClusterService for Api {
         Ok(Response::new(self.recover(request.into_inner().validate_only).await?))
     }
 
+    /// Ends the cluster's hold by merging the nodes' reports into the state, and returns the
+    /// differences. With the `etag` of a dry run, fails if the reports have changed since.
     async fn resume_cluster(
         &self,
         request: Request<wire::ResumeClusterRequest>,
     ) -> RpcResult<wire::ResumeClusterResponse> {
         let wire::ResumeClusterRequest { request_id, validate_only, ignore_missing_nodes, etag } =
             request.into_inner();
-        let etag = parse_optional(&etag, "etag")?;
-        let op = Op::ResumeCluster { ignore_missing_nodes, etag };
+        let confirmed_etag = parse_optional(&etag, "etag")?;
+        let op = Op::ResumeCluster { ignore_missing_nodes, etag: confirmed_etag };
         let (state, reply) = self.write(op, WriteOptions { request_id, validate_only }).await?;
-        let Reply::Resumed { differences, missing_nodes, etag } = reply else {
+        let Reply::Resumed { differences, missing_nodes, etag: reports_etag } = reply else {
             return Err(Status::internal("resuming did not return the differences"));
         };
 
@@ -114,7 +116,7 @@ impl ClusterService for Api {
         Ok(Response::new(wire::ResumeClusterResponse {
             generation: state.identity().generation(),
             differences: differences.collect(),
-            etag: etag.to_string(),
+            etag: reports_etag.to_string(),
             missing_nodes: missing_nodes.into_iter().map(Into::into).collect(),
         }))
     }

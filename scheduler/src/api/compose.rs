@@ -79,10 +79,10 @@ impl ComposeService for Api {
         // Authorization takes two steps. Only the first one of an API call writes an audit entry,
         // so it names every object: those that reassigning the volumes touches, and the project's
         // own. The second step checks the specific rights that each of the project's items needs.
-        let write = WriteOptions::idempotent(is_dry_run);
+        let write = WriteOptions::without_request_id(is_dry_run);
         let mut objects = volumes.objects();
         objects.extend(project.items.iter().map(|item| item.change().to_string()));
-        self.authorize(&objects, write.detail()).await?;
+        self.authorize(&objects, write.audit_detail()).await?;
         self.authorize_items(&project.items, &ApplyOptions { write, ..Default::default() }).await?;
 
         let api = self.clone();
@@ -163,7 +163,7 @@ impl Deployment {
 
     fn dry_run_options(&self) -> ApplyOptions {
         ApplyOptions {
-            write: WriteOptions::idempotent(true),
+            write: WriteOptions::without_request_id(true),
             reassigned: self.volumes.reassigned(),
             ..self.options()
         }

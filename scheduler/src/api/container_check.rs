@@ -119,18 +119,19 @@ fn prepare_check(
     name: &WorkloadName,
     container: &Container,
 ) -> Option<ContainerCheck> {
-    let is_known = state
+    let is_unchanged = state
         .workload(name)
         .is_some_and(|workload| workload.spec.template.containers.contains(container));
-    if is_known {
+    if is_unchanged {
         return None;
     }
 
     let image = state.image(&container.image)?;
     let holders = image.holders.iter().filter_map(|holder| state.node(holder));
     // Skip hollow nodes: they report no kernel, and nothing listens at their address.
-    let able = holders.filter(|node| node.is_ready() && !node.info.capabilities.kernel.is_empty());
-    let holders: Vec<_> = able
+    let reachable =
+        holders.filter(|node| node.is_ready() && !node.info.capabilities.kernel.is_empty());
+    let holders: Vec<_> = reachable
         .take(CHECK_NODES_MAX)
         .map(|node| (node.name.clone(), node.info.peer_address))
         .collect();

@@ -144,7 +144,7 @@ impl ContainerService for Api {
         // Both branches authorize the caller, but only a real signal is recorded as an event. A dry
         // run is forwarded too, with `validate_only` set.
         if options.validate_only {
-            self.authorize(&[object], options.detail()).await?;
+            self.authorize(&[object], options.audit_detail()).await?;
         } else {
             self.audit_access(object, "Signal", describe_signal(number, &request.container))
                 .await?;
@@ -176,7 +176,7 @@ impl ContainerService for Api {
         request: Request<wire::ListContainerStatsRequest>,
     ) -> RpcResult<wire::ListContainerStatsResponse> {
         let names = &request.get_ref().names;
-        let visible = self.namespaces();
+        let visible = self.visible_namespaces();
         if names.len() > DOCUMENTS_MAX {
             return Err(invalid("names", format!("must have at most {DOCUMENTS_MAX} names")));
         }

@@ -114,8 +114,11 @@ impl ImageService for Api {
 
     async fn tag_image(&self, request: Request<wire::TagImageRequest>) -> RpcResult<wire::Image> {
         let wire::TagImageRequest { name, target, validate_only } = request.into_inner();
-        self.authorize_images([&name, &target], WriteOptions::idempotent(validate_only).detail())
-            .await?;
+        self.authorize_images(
+            [&name, &target],
+            WriteOptions::without_request_id(validate_only).audit_detail(),
+        )
+        .await?;
 
         let (image, (node, mut agent)) = self.holder(&name).await?;
         let tagged = StoredImage { reference: normalized(&target), ..image };
@@ -152,7 +155,7 @@ impl ImageService for Api {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
         let chunks =
             agent.export(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
-        Ok(Response::new(stream::relay(chunks, node.to_string())))
+        Ok(Response::new(stream::prefix_errors_with_node(chunks, node.to_string())))
     }
 
     async fn delete_image(

@@ -54,8 +54,10 @@ impl IngressService for Api {
             }
         }
 
-        let options =
-            ApplyOptions { write: WriteOptions::idempotent(validate_only), ..Default::default() };
+        let options = ApplyOptions {
+            write: WriteOptions::without_request_id(validate_only),
+            ..Default::default()
+        };
         self.authorize_items(&items, &options).await?;
 
         let api = self.clone();

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::error::{invalid, parse_field, refusal_status};
-use super::trust::addresses;
+use super::trust::scheduler_addresses;
 use super::{Api, SHORT_REQUEST_BYTES_MAX, WriteOptions};
 use crate::cluster::RpcResult;
 use crate::cluster::trust::Renewer;
@@ -42,19 +42,19 @@ impl JoinService for Joins {
         let cluster = &self.api.cluster;
         let JoinRequest { secret, name, request: signing_request, scheduler_address } =
             request.into_inner();
-        let (id, hash) = identify(&secret);
-        self.check_token(&id, &hash).await?;
+        let (token_id, secret_hash) = identify(&secret);
+        self.check_token(&token_id, &secret_hash).await?;
 
         let node: NodeName = parse_field(&name, "name")?;
         let key = requested_key(&signing_request)
             .map_err(|_| invalid("request", "must be signed by a P-256 key"))?;
-        let join = TrustChange::Join { token: id.clone(), node: node.clone(), key: key.id() };
+        let join = TrustChange::Join { token: token_id.clone(), node: node.clone(), key: key.id() };
         let (state, _) = self.api.write(Op::ChangeTrust(join), WriteOptions::default()).await?;
 
         // If the token is for a scheduler, the write has recorded that scheduler's ID in it.
-        let token = find_token(&state, &id, &hash)?;
+        let token = find_token(&state, &token_id, &secret_hash)?;
         let scheduler = match token.used_by.and_then(|used| used.scheduler_id) {
-            Some(scheduler_id) => Some(self.setup(&state, scheduler_id)?),
+            Some(scheduler_id) => Some(self.scheduler_setup(&state, scheduler_id)?),
             None => None,
         };
         if scheduler.is_some() && !scheduler_address.is_empty() {
@@ -72,7 +72,7 @@ impl JoinService for Joins {
             common_settings: oldest_node
                 .map(|oldest| oldest.info.capabilities.common_settings.clone())
                 .unwrap_or_default(),
-            schedulers: addresses(&state),
+            schedulers: scheduler_addresses(&state),
             // The machine has no certificate yet, so the first renewal issues one.
             credentials: Renewer::without_certificate(Peer::Node(node), key).next(cluster)?,
             labels,
@@ -107,7 +107,7 @@ impl Joins {
         Ok(())
     }
 
-    fn setup(&self, state: &State, id: u64) -> Result<SchedulerSetup, Status> {
+    fn scheduler_setup(&self, state: &State, id: u64) -> Result<SchedulerSetup, Status> {
         let cluster = &self.api.cluster;
         let timing = toml::to_string(&cluster.timing())
             .map_err(|error| Status::internal(error.to_string()))?;

@@ -159,7 +159,7 @@ impl Api {
         let state = self.snapshot().await?;
         self.check_visible::<K>(&state, &id)?;
 
-        let turn = self.turn().await;
+        let turn = self.wait_for_turn().await;
         let mut found = self.find(&state, &id).ok_or_else(|| K::not_found(id))?;
         drop((state, turn));
         K::enrich(self, std::slice::from_mut(&mut found)).await;
@@ -189,7 +189,7 @@ impl Api {
 
         // Rendering counts against the caller's share of this scheduler's time, until `turn` is
         // dropped.
-        let turn = self.turn().await;
+        let turn = self.wait_for_turn().await;
         let (mut items, next_token) = self.render_page(&selection, &state, after_id, size as usize);
         drop(turn);
         // `enrich` adds what only the nodes or the leader know. A stale read doesn't ask them.

@@ -37,6 +37,8 @@ impl MaintenanceService for Api {
         render(&self.snapshot().await?).map(Response::new)
     }
 
+    /// Starts a maintenance of the selected nodes. A dry run instead reports what would block each
+    /// node, and which of its tasks would be stopped.
     async fn start_maintenance(
         &self,
         request: Request<wire::StartMaintenanceRequest>,
@@ -57,12 +59,11 @@ impl MaintenanceService for Api {
         });
         let forecasts = forecasting.await.map_err(|error| Status::internal(error.to_string()))?;
 
-        // Refuse to start if a node is blocked. A dry run reports the blockers instead. The check
-        // is also skipped while a maintenance is open, because this may be a retry of the request
-        // that has started it, which would find its first node draining or down.
-        let is_open = self.stale_snapshot().open_maintenance().is_some();
+        // Refuse to start if a node is blocked. While a maintenance is open, this may be a retry of
+        // the request that has started it, which would find its first node draining or down.
+        let may_be_retry = self.stale_snapshot().open_maintenance().is_some();
         if !validate_only
-            && !is_open
+            && !may_be_retry
             && let Some(problem) = forecasts.iter().find_map(|forecast| forecast.blocker.clone())
         {
             return Err(refusal_status(Refusal::Maintenance { problem }));
@@ -267,6 +268,7 @@ fn render(state: &State) -> Result<wire::Maintenance, Status> {
     })
 }
 
+/// Describes a maintenance's progress on one node.
 fn render_machine(
     state: &State,
     maintenance: &Maintenance,
@@ -286,6 +288,7 @@ fn render_machine(
         step: step.into(),
         tasks: u32::try_from(state.tasks_on(name).count()).unwrap_or(u32::MAX),
         scheduler: scheduler.unwrap_or_default(),
+        // Only the dry run of a start fills in these two, from its forecast.
         blocker: String::new(),
         stopped_tasks: Vec::new(),
     }

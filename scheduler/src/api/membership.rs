@@ -39,7 +39,7 @@ impl Api {
         }
 
         // Authorize and audit the call by the local state, because there may be no leader yet.
-        self.audit_without_leader(request.validate_only).await?;
+        self.authorize_without_leader(request.validate_only).await?;
         if is_new && !request.validate_only {
             self.cluster.handle().bootstrap(self.cluster.address()).await?;
             tracing::info!("bootstrapped the cluster");
@@ -103,8 +103,11 @@ impl Api {
             self.cluster.peers().announce(id, address);
         }
 
-        self.write(Op::ChangeMembership(change), WriteOptions::idempotent(request.validate_only))
-            .await?;
+        self.write(
+            Op::ChangeMembership(change),
+            WriteOptions::without_request_id(request.validate_only),
+        )
+        .await?;
         if is_new && !request.validate_only {
             self.send_state(id, channel).await?;
         }

@@ -135,8 +135,9 @@ impl NodeService for Api {
             Op::Drain { node: name.clone() }
         };
         let op = if_match(wire::Node::change(&name), &etag, op);
-        self.read_barrier().await?;
 
+        // `write` rehearses the operation on this scheduler's state, which must be up to date.
+        self.read_barrier().await?;
         let loads = usage::loads(&self.cluster).await;
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
         // The write only marks the node as draining. The response forecasts what the leader will do

@@ -80,9 +80,9 @@ impl Api {
             check_artifact_room(&self.snapshot().await?, namespace).map_err(refusal_status)?;
         }
 
-        let agents = self.candidates(&request.node).await?;
+        let agents = self.candidate_agents(&request.node).await?;
         let is_tenant = pulled_for.is_some();
-        let mut repositories = self.sources(&reference).await?;
+        let mut repositories = self.mirrors_then_registry(&reference).await?;
         if is_tenant {
             self.restrict_tenant_pull(&reference, &mut repositories)?;
         }
@@ -240,7 +240,7 @@ impl Api {
         let wire::SearchImagesRequest { term, tags } = request;
         let repository =
             Some(self.repository(if tags { repository(&term) } else { split_host(&term) }).await?);
-        failover::first_response(self.candidates("").await?, |mut agent: Client| {
+        failover::first_response(self.candidate_agents("").await?, |mut agent: Client| {
             let order = internal::NodeSearchRequest { repository: repository.clone(), tags };
             async move { agent.search(order).await }
         })
@@ -252,7 +252,7 @@ impl Api {
         &self,
         settings: wire::RegistrySettings,
     ) -> RpcResult<wire::LoginRegistryResponse> {
-        failover::first_response(self.candidates("").await?, |mut agent: Client| {
+        failover::first_response(self.candidate_agents("").await?, |mut agent: Client| {
             let settings = settings.clone();
             async move { agent.check(settings).await }
         })
@@ -285,13 +285,16 @@ impl Api {
 
     /// Returns gRPC clients for the nodes that may contact a container registry: the named node, or
     /// a few ready nodes if `name` is empty.
-    async fn candidates(&self, name: &str) -> Result<Vec<ImageAgent>, Status> {
+    async fn candidate_agents(&self, name: &str) -> Result<Vec<ImageAgent>, Status> {
         self.read(|state| self.image_agents(candidate_nodes(state, name)?)).await?
     }
 
     /// Returns the repositories to pull a container image from: first the mirrors, each with its
     /// own credentials, then the image's registry.
-    async fn sources(&self, reference: &str) -> Result<Vec<internal::Repository>, Status> {
+    async fn mirrors_then_registry(
+        &self,
+        reference: &str,
+    ) -> Result<Vec<internal::Repository>, Status> {
         let own = self.repository(repository(reference)).await?;
         let mut sources = Vec::new();
         for mirror in mirrors(&own) {

@@ -39,12 +39,13 @@ impl Api {
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         match self.cluster.handle().status().leader {
             Some(_) => self.authorize(&[], "").await?,
-            None => self.audit_without_leader(false).await?,
+            None => self.authorize_without_leader(false).await?,
         }
 
         let cluster = self.cluster.clone();
-        let file =
-            blocking(move || state_backup::create(&cluster)).await.map_err(Status::internal)?;
+        let file = blocking(move || state_backup::sealed_snapshot(&cluster))
+            .await
+            .map_err(Status::internal)?;
         let file = Bytes::from(file);
         let chunks: Vec<_> = file
             .chunks(CHUNK_BYTES)
@@ -84,7 +85,7 @@ impl Api {
         self.check_nodes_belong_to(summary.cluster)?;
         self.check_key_is_current(&backup.state).await?;
         self.check_members_are_gone(backup.state.members(), summary.cluster).await?;
-        self.audit_without_leader(start.validate_only).await?;
+        self.authorize_without_leader(start.validate_only).await?;
 
         let removed_schedulers = self.other_member_ids(backup.state.members());
         if !start.validate_only {
@@ -209,7 +210,7 @@ impl Api {
             return Err(Reason::RecoveryRefused.status(problem));
         }
 
-        self.audit_without_leader(validate_only).await?;
+        self.authorize_without_leader(validate_only).await?;
         if !validate_only {
             self.cluster.handle().recover(self.cluster.address()).await.map_err(refused)?;
             tracing::warn!(

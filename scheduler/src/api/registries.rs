@@ -39,8 +39,8 @@ impl RegistryService for Api {
         let given = RegistrySettings { host: registry_name(&given.host), ..given };
         settings::validate(&given)?;
 
-        let options = WriteOptions::idempotent(validate_only);
-        self.authorize(&[format!("registry/{}", given.host)], options.detail()).await?;
+        let options = WriteOptions::without_request_id(validate_only);
+        self.authorize(&[format!("registry/{}", given.host)], options.audit_detail()).await?;
 
         let to_store = if replace {
             given.clone()
@@ -145,7 +145,7 @@ impl Api {
                 project: String::new(),
             })
         };
-        self.write(op, WriteOptions::idempotent(validate_only)).await?;
+        self.write(op, WriteOptions::without_request_id(validate_only)).await?;
 
         Ok(())
     }

@@ -114,7 +114,7 @@ pub(super) fn prepend<T: Payload>(first: T, rest: Streaming<T>) -> impl Stream<I
 }
 
 /// Forwards a node agent's gRPC response stream, prefixing every error with the node name `from`.
-pub(super) fn relay<T: Send + 'static>(
+pub(super) fn prefix_errors_with_node<T: Send + 'static>(
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     from: String,
 ) -> ResponseStream<T> {

@@ -65,7 +65,7 @@ impl TrustService for Api {
 
         self.change_trust(
             TrustChange::CreateToken { id, token },
-            WriteOptions::idempotent(validate_only),
+            WriteOptions::without_request_id(validate_only),
         )
         .await?;
         // A dry run's token isn't stored, so it is of no use to the client.
@@ -127,7 +127,7 @@ impl TrustService for Api {
         let claims = enrollment.and_then(|enrollment| enrollment.claims).map(Box::new);
         self.change_trust(
             TrustChange::Approve { node, claims },
-            WriteOptions::idempotent(validate_only),
+            WriteOptions::without_request_id(validate_only),
         )
         .await?;
 
@@ -176,7 +176,7 @@ impl TrustService for Api {
         let state = self
             .change_trust(
                 TrustChange::StartRotation { key: sealed_key },
-                WriteOptions::idempotent(validate_only),
+                WriteOptions::without_request_id(validate_only),
             )
             .await?;
         // The write succeeds without starting a rotation if the key that did the sealing isn't the
@@ -206,7 +206,7 @@ impl Api {
     async fn generate_join_token(&self) -> Result<join::JoinToken, Status> {
         let secret = generate(&SystemRandom::new())
             .map_err(|_| Status::internal("failed to generate a token"))?;
-        let schedulers = addresses(&self.snapshot().await?);
+        let schedulers = scheduler_addresses(&self.snapshot().await?);
         let key = self.cluster.vault().key();
 
         join::JoinToken::new(self.cluster.cluster_id(), schedulers, key.root(), secret.expose())
@@ -238,7 +238,7 @@ impl Api {
 }
 
 /// Returns the addresses of all schedulers.
-pub(super) fn addresses(state: &State) -> Vec<String> {
+pub(super) fn scheduler_addresses(state: &State) -> Vec<String> {
     state.members().current().values().map(|member| member.address.to_string()).collect()
 }
 

@@ -92,8 +92,9 @@ impl UserService for Api {
             lifetime_ms,
             renewable,
         };
-        let (state, _) =
-            self.write(Op::CreateToken(token), WriteOptions::idempotent(validate_only)).await?;
+        let (state, _) = self
+            .write(Op::CreateToken(token), WriteOptions::without_request_id(validate_only))
+            .await?;
 
         Ok(Response::new(wire::CreateTokenResponse {
             token: find_token(&state, &name, &id).map(|stored| render_token(&id, stored)),
@@ -117,8 +118,9 @@ impl UserService for Api {
         };
 
         let op = Op::RenewToken { user: user.clone(), id: id.clone() };
-        let (state, _) =
-            self.write(op, WriteOptions::idempotent(request.get_ref().validate_only)).await?;
+        let (state, _) = self
+            .write(op, WriteOptions::without_request_id(request.get_ref().validate_only))
+            .await?;
 
         let token = find_token(&state, user, id)
             .ok_or_else(|| Reason::Unauthenticated.status("the token has been revoked"))?;
@@ -184,7 +186,7 @@ impl AccessService for Api {
             address: None,
             call: "Metrics",
             right: dray_api::access::METRICS,
-            is_without_admin: false,
+            drops_admin_role: false,
         };
         Caller::authenticate(&self.cluster, &self.audit, claim)?.check_call()?;
 

@@ -127,7 +127,7 @@ impl Api {
 
         let objects =
             [format!("volume/{source_name}"), schedule_key.clone(), format!("task/{target_task}")];
-        self.authorize(&objects, options.detail()).await?;
+        self.authorize(&objects, options.audit_detail()).await?;
 
         // The import number becomes part of each restored volume's directory name. All attempts of
         // one request compute the same number, so a retry finds the volumes that an earlier attempt

@@ -23,7 +23,7 @@ use wire::volume_service_server::VolumeService;
 
 use super::error::{invalid, missing, parse_field, refusal_status, relayed};
 use super::kind::{Field, Kind, View, created, if_match, reads, text};
-use super::stream::{ResponseStream, relay};
+use super::stream::{ResponseStream, prefix_errors_with_node};
 use super::volume_import::{Import, parse_selection};
 use super::{Api, WriteOptions};
 use crate::cluster::{RpcResult, try_call};
@@ -180,7 +180,7 @@ impl Api {
         let request = internal::ReadVolumesRequest { dirs: dirs.collect() };
         let response = self.agents.stream_client(&node, address)?.export_volume(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        Ok(relay(chunks, node.to_string()))
+        Ok(prefix_errors_with_node(chunks, node.to_string()))
     }
 
     /// Fetches volume usage from a node. Returns `None` on error or timeout, which leaves the usage

@@ -137,7 +137,7 @@ impl<K: Kind, M> Watch<K, M> {
             }
 
             // End the watch if this scheduler is cut off, or the client would miss changes unaware.
-            self.api.require_leader().await?;
+            self.api.fail_if_cut_off().await?;
         }
     }
 
@@ -193,7 +193,7 @@ impl<K: Kind, M> Watch<K, M> {
         let mut remaining_ids = ids.iter();
         while remaining_ids.len() > 0 {
             // Rendering counts against the caller's share of this scheduler's time.
-            let turn = self.api.turn().await;
+            let turn = self.api.wait_for_turn().await;
             let started = Instant::now();
             let updates = self
                 .render_updates(&self.api.stale_snapshot(), remaining_ids.by_ref().take(CHUNK_LEN));

@@ -109,7 +109,7 @@ impl WorkloadService for Api {
         let state = self.snapshot().await?;
         let id = wire::Workload::id(&name)?;
         let options = WriteOptions { request_id, validate_only };
-        self.authorize(&[format!("workload/{id}")], options.detail()).await?;
+        self.authorize(&[format!("workload/{id}")], options.audit_detail()).await?;
 
         // The restart creates a revision that is pinned to the current images, so those with the
         // pull policy `Always` are pulled first.
@@ -117,7 +117,8 @@ impl WorkloadService for Api {
             &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;
         for container in containers {
             if container.image_pull_policy == PullPolicy::Always && !validate_only {
-                self.ensure_image(id.namespace(), container, None).await?;
+                let progress = None;
+                self.ensure_image(id.namespace(), container, progress).await?;
             }
         }
 

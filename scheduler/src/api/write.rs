@@ -26,7 +26,7 @@ impl Api {
         options: WriteOptions,
     ) -> Result<(State, Reply), Status> {
         options.check()?;
-        self.authorize(&objects_of(&op), options.detail()).await?;
+        self.authorize(&objects_of(&op), options.audit_detail()).await?;
         self.write_authorized(&self.stale_snapshot(), op, options, None)
             .await?
             .map_err(refusal_status)
@@ -135,12 +135,12 @@ impl WriteOptions {
     }
 
     /// Returns what an audit entry says about these options.
-    pub(super) fn detail(&self) -> &'static str {
+    pub(super) fn audit_detail(&self) -> &'static str {
         if self.validate_only { "dry run" } else { "" }
     }
 
     /// Returns the options of a request that has no ID, because repeating it does no harm.
-    pub(super) fn idempotent(validate_only: bool) -> WriteOptions {
+    pub(super) fn without_request_id(validate_only: bool) -> WriteOptions {
         WriteOptions { request_id: String::new(), validate_only }
     }
 }

@@ -25,7 +25,7 @@ const EXTENSION: &str = ".backup";
 ///
 /// # Errors
 /// Fails if the scheduler has no data.
-pub fn create(cluster: &Cluster) -> Result<Vec<u8>> {
+pub fn sealed_snapshot(cluster: &Cluster) -> Result<Vec<u8>> {
     let key = cluster.vault().key();
     let draft = cluster.handle().draft();
     let summary = cluster.handle().view(summarize).context("this scheduler has no data")?;
@@ -90,7 +90,7 @@ async fn back_up(
     spawn_blocking(move || write_if_due(&own_cluster, &own_settings)).await??;
 
     let Some(command) = &settings.copy_command else { return Ok(()) };
-    let mut oldest_first = list(&settings.dir, &prefix(cluster))?;
+    let mut oldest_first = list_oldest_first(&settings.dir, &file_name_prefix(cluster))?;
     if let Some((_, newest)) = oldest_first.pop()
         && copied.as_ref() != Some(&newest)
     {
@@ -129,9 +129,9 @@ fn write_if_due(
         return Ok(());
     }
 
-    let prefix = prefix(cluster);
-    let earlier =
-        list(dir, &prefix).with_context(|| format!("failed to list {}", dir.display()))?;
+    let prefix = file_name_prefix(cluster);
+    let earlier = list_oldest_first(dir, &prefix)
+        .with_context(|| format!("failed to list {}", dir.display()))?;
     if earlier.iter().any(|(written, _)| written.elapsed().is_ok_and(|age| age < *interval)) {
         return Ok(());
     }
@@ -139,7 +139,7 @@ fn write_if_due(
     let time =
         humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
     let path = dir.join(format!("{prefix}{time}{EXTENSION}"));
-    replace_file_durably(&path, &create(cluster)?)
+    replace_file_durably(&path, &sealed_snapshot(cluster)?)
         .with_context(|| format!("failed to write {}", path.display()))?;
     tracing::info!(path = %path.display(), "backed up the cluster's state");
 
@@ -154,16 +154,16 @@ fn write_if_due(
 
 /// Returns when this scheduler's newest scheduled backup was written.
 pub fn newest(cluster: &Cluster, settings: &StateBackup) -> Option<SystemTime> {
-    Some(list(&settings.dir, &prefix(cluster)).ok()?.pop()?.0)
+    Some(list_oldest_first(&settings.dir, &file_name_prefix(cluster)).ok()?.pop()?.0)
 }
 
 /// Files of other clusters and schedulers in the same directory are left alone.
-fn prefix(cluster: &Cluster) -> String {
+fn file_name_prefix(cluster: &Cluster) -> String {
     format!("{}-scheduler-{}-", cluster.cluster_id(), cluster.id())
 }
 
 /// Returns the backups whose names start with `prefix`, oldest first.
-fn list(dir: &Path, prefix: &str) -> std::io::Result<Vec<(SystemTime, PathBuf)>> {
+fn list_oldest_first(dir: &Path, prefix: &str) -> std::io::Result<Vec<(SystemTime, PathBuf)>> {
     std::fs::create_dir_all(dir)?;
     let mut files = Vec::new();
     for entry in dir.read_dir()? {

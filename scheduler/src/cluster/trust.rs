@@ -39,7 +39,7 @@ const RENEWAL_MS: u64 = 5_000;
 #[derive(Debug)]
 pub struct Renewer {
     subject: CertificateSubject,
-    key: PublicKey,
+    daemon_key: PublicKey,
     /// The name of the CA that has issued the daemon's certificate.
     issuer: String,
     /// What the daemon was last told to trust.
@@ -62,9 +62,9 @@ impl Renewer {
         renewer
     }
 
-    pub fn without_certificate(peer: Peer, key: PublicKey) -> Renewer {
+    pub fn without_certificate(peer: Peer, daemon_key: PublicKey) -> Renewer {
         let subject = CertificateSubject { peer, addresses: Vec::new(), expires_ms: 0 };
-        Renewer { subject, key, issuer: String::new(), sent: None }
+        Renewer { subject, daemon_key, issuer: String::new(), sent: None }
     }
 
     /// Returns what the daemon must be sent now, if anything: the CAs to trust, the revoked keys,
@@ -73,18 +73,19 @@ impl Renewer {
     /// # Errors
     /// `INTERNAL` if a certificate is due and can't be issued. The next call tries again.
     pub fn next(&mut self, cluster: &Cluster) -> Result<Option<Renewal>, Status> {
-        let key = cluster.vault().key();
+        let cluster_key = cluster.vault().key();
         let time_ms = cluster.now_ms();
         let trusted = cluster.handle().view(|state| Trusted {
-            oldest_ca: oldest_trusted(state, key.number()),
-            newest_ca: key.number(),
+            oldest_ca: oldest_trusted(state, cluster_key.number()),
+            newest_ca: cluster_key.number(),
             revoked: state.trust().revoked.clone(),
         });
         let lifetime_ms =
             u64::try_from(cluster.certificate_lifetime().as_millis()).unwrap_or(u64::MAX);
 
         let remaining_ms = self.subject.expires_ms.saturating_sub(time_ms);
-        let is_due = !is_fresh(remaining_ms, lifetime_ms) || self.issuer != key.issuer_name();
+        let is_due =
+            !is_fresh(remaining_ms, lifetime_ms) || self.issuer != cluster_key.issuer_name();
         if !is_due && self.sent.as_ref() == Some(&trusted) {
             return Ok(None);
         }
@@ -93,14 +94,14 @@ impl Renewer {
         if is_due {
             let subject =
                 CertificateSubject { expires_ms: time_ms + lifetime_ms, ..self.subject.clone() };
-            certificate = key
-                .issue(&subject, &self.key)
+            certificate = cluster_key
+                .issue(&subject, &self.daemon_key)
                 .map_err(|error| Status::internal(error.to_string()))?;
             self.subject = subject;
-            self.issuer = key.issuer_name();
+            self.issuer = cluster_key.issuer_name();
         }
 
-        let roots = key.roots_since(trusted.oldest_ca);
+        let roots = cluster_key.roots_since(trusted.oldest_ca);
         let revoked_keys = trusted.revoked.keys().cloned().collect();
         self.sent = Some(trusted);
         Ok(Some(Renewal { certificate, roots, revoked_keys, time_ms }))
@@ -225,15 +226,17 @@ pub async fn finish_rotations(cluster: Cluster) {
 /// the new key and nothing blocks it, and afterwards encrypts the secrets with that key.
 async fn advance_rotation(cluster: &Cluster) -> anyhow::Result<()> {
     let state = cluster.handle().view(State::clone);
-    let number = cluster.vault().key().number();
+    let own_key_number = cluster.vault().key().number();
     // This scheduler's key is newer than the state's during a rotation, and also after a restore of
     // a backup that is older than the key.
-    if number > state.trust().key_number() {
+    if own_key_number > state.trust().key_number() {
         let statuses = cluster.statuses().await;
-        let all_have_it = statuses.iter().all(|status| status.key_number == number);
+        let all_have_it = statuses.iter().all(|status| status.key_number == own_key_number);
         if all_have_it && rotation_blocker(&state, &statuses, cluster.now_ms()).is_none() {
             cluster
-                .propose_as_leader(Op::ChangeTrust(TrustChange::FinishRotation { number }))
+                .propose_as_leader(Op::ChangeTrust(TrustChange::FinishRotation {
+                    number: own_key_number,
+                }))
                 .await?;
         }
         return Ok(());

@@ -14,7 +14,7 @@ use anyhow::{Context as _, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use dray_model::secret::{
-    SealedValue, SealedValues, Secret, SecretEntries, SecretId, fits_variable,
+    SealedValue, SealedValues, Secret, SecretEntries, SecretId, fits_env_variable,
 };
 use dray_pki::authority::ClusterKey;
 use dray_proto::status::Reason;
@@ -89,9 +89,9 @@ impl Vault {
         let keys = self.keys();
         let secret = state.secret(id);
         let mut values = SealedValues::new();
-        for (key, value) in entries {
-            let path = format!("{id}/{key}");
-            let stored = secret.and_then(|secret| secret.values.get(key));
+        for (entry_name, value) in entries {
+            let path = format!("{id}/{entry_name}");
+            let stored = secret.and_then(|secret| secret.values.get(entry_name));
             let unchanged =
                 stored.filter(|stored| keys.open(&path, stored).is_ok_and(|plain| plain == *value));
             let sealed = match unchanged {
@@ -99,7 +99,7 @@ impl Vault {
                 Some(stored) => SealedValue { changed_ms: 0, ..stored.clone() },
                 None => keys.seal(state.trust().key_number(), &path, value)?,
             };
-            values.insert(key.clone(), sealed);
+            values.insert(entry_name.clone(), sealed);
         }
 
         Ok(values)
@@ -212,7 +212,7 @@ impl Keys {
             ciphertext: BASE64.encode([&nonce[..], &bytes].concat()),
             key_number,
             fingerprint: u64::from_le_bytes(prefix(&hash)),
-            needs_file: !fits_variable(value),
+            needs_file: !fits_env_variable(value),
             // The state machine sets this when it applies the write.
             changed_ms: 0,
         })

@@ -143,7 +143,7 @@ impl Backups {
         let now_ms = unix_ms();
         // Look for a backup that makes a new one unnecessary: one within the schedule's interval
         // or, if a user has requested a run (`run_ms`), the backup of that run.
-        let existing_ms = group.existing(&snapshots, spec.interval, now_ms);
+        let existing_ms = group.sufficient_backup_ms(&snapshots, spec.interval, now_ms);
         drop(snapshots);
 
         if let Some(taken_ms) = existing_ms {

@@ -65,9 +65,9 @@ struct Section {
 
 /// What the last attempt to configure Caddy has found.
 #[derive(Default)]
-struct Attempt {
+struct ConfigureAttempt {
     /// Whether Caddy was available throughout, and the inputs haven't changed since.
-    is_complete: bool,
+    is_up_to_date: bool,
     errors: Errors,
     /// Spares Caddy from validating the same invalid texts again.
     refusals: Refusals,
@@ -85,46 +85,49 @@ impl IngressController {
     async fn lead(&self) {
         let mut last_applied = 0;
         let mut last_digest = None;
-        let mut changed_at = Instant::now();
-        let mut update_at = Instant::now();
-        let mut last_attempt = Attempt::default();
+        let mut inputs_changed_at = Instant::now();
+        let mut next_update_at = Instant::now();
+        let mut last_attempt = ConfigureAttempt::default();
 
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = self.cluster.handle().view(State::clone);
             // The inputs can change only with a new log entry.
-            if state.applied() == last_applied && Instant::now() < update_at {
+            if state.applied() == last_applied && Instant::now() < next_update_at {
                 continue;
             }
             last_applied = state.applied();
 
             // There is nothing to do without an ingress, or while the cluster is on hold.
             let Some(digest) = digest_of_inputs(&state) else { continue };
-            if dray_scheduler_core::ingress::task(&state).is_none() {
-                // The next Caddy may be another version, which accepts other texts.
+
+            let caddy_task = dray_scheduler_core::ingress::task(&state);
+            if caddy_task.is_none() {
+                // The next Caddy may be another version, which accepts what this one has refused.
                 last_attempt.refusals.clear();
             }
             if last_digest != Some(digest) {
                 last_digest = Some(digest);
-                last_attempt.is_complete = false;
-                changed_at = Instant::now();
-                update_at = Instant::now();
+                last_attempt.is_up_to_date = false;
+                inputs_changed_at = Instant::now();
+                next_update_at = Instant::now();
             }
 
-            if Instant::now() >= update_at {
+            if Instant::now() >= next_update_at {
                 if let Err(error) = self.update(&state, &mut last_attempt).await {
                     tracing::info!("failed to update the ingress: {error:#}");
                 }
 
                 // A certificate is most likely to arrive soon after a change, so the interval grows
                 // with the time since.
-                update_at = Instant::now() + (changed_at.elapsed() / 4).min(REFRESH_INTERVAL);
+                next_update_at =
+                    Instant::now() + (inputs_changed_at.elapsed() / 4).min(REFRESH_INTERVAL);
             }
         }
     }
 
-    async fn update(&self, state: &State, last_attempt: &mut Attempt) -> Result<()> {
-        if !last_attempt.is_complete {
+    async fn update(&self, state: &State, last_attempt: &mut ConfigureAttempt) -> Result<()> {
+        if !last_attempt.is_up_to_date {
             self.configure(state, last_attempt).await?;
         }
         self.record_status(&last_attempt.errors).await
@@ -134,7 +137,7 @@ impl IngressController {
     ///
     /// `attempt` comes with the previous call's refusals, which spare Caddy from validating the
     /// same invalid text again. It is updated with this call's refusals and errors.
-    async fn configure(&self, state: &State, attempt: &mut Attempt) -> Result<()> {
+    async fn configure(&self, state: &State, attempt: &mut ConfigureAttempt) -> Result<()> {
         let stored = self.stored_routes(state)?;
         let mut validator = Validator {
             caddy: Caddy::find(state, &self.agents),
@@ -166,7 +169,7 @@ impl IngressController {
 
         attempt.errors = errors;
         // Without a Caddy to validate the changes, the attempt must be repeated later.
-        attempt.is_complete = validator.caddy.is_some();
+        attempt.is_up_to_date = validator.caddy.is_some();
         Ok(())
     }
 
@@ -190,9 +193,9 @@ impl IngressController {
         };
 
         let values = self.open_secret(state, &id)?;
-        let [chain, key] =
+        let [chain, private_key] =
             TLS_KEYS.map(|key| values.get(key).with_context(|| format!("{id} has no key {key}")));
-        let content = certificates::bundle(chain?, key?)
+        let content = certificates::bundle(chain?, private_key?)
             .with_context(|| format!("{id} has no PEM certificate and key"))?;
         let names = certificates::names(&content)
             .with_context(|| format!("{id} has an invalid certificate"))?;
@@ -210,10 +213,10 @@ impl IngressController {
             );
         }
 
-        // `inputs` is a digest that covers the secret, so a new certificate changes the file's name
-        // and with it the section. The `0-` sorts the name before the Caddyfile's, so that the
-        // agent writes the certificate before the Caddyfile that refers to it.
-        let name = format!("0-{:016x}.pem", site.inputs());
+        // The digest covers the secret, so a new certificate changes the file's name and with it
+        // the section. The `0-` sorts the name before the Caddyfile's, so that the agent writes the
+        // certificate before the Caddyfile that refers to it.
+        let name = format!("0-{:016x}.pem", site.inputs_digest());
         let text = site.render(&format!("{ROUTES_DIR}/{name}"));
         Ok(Section { text, pem: Some((name, content)) })
     }
@@ -232,35 +235,36 @@ impl IngressController {
         let stored = self.stored_routes(state)?;
         let sites = Site::all(state).collect::<Vec<_>>();
         let hosts = sites.iter().filter(|site| site.tls() != TlsMode::None).map(|site| site.host);
-        // `inspect` returns the certificate that Caddy serves for each host, or `None` until Caddy
-        // has loaded the stored Caddyfile. Nothing is recorded before that.
         let Some(mut served_certificates) =
-            caddy.inspect(&stored.file.status_path(), hosts).await?
+            caddy.served_certificates(&stored.file.status_path(), hosts).await?
         else {
+            // Caddy hasn't loaded the stored Caddyfile yet.
             return Ok(());
         };
 
         // Caddy's log tells how its orders of certificates have gone, and so why one is missing.
         let orders = certificates::orders(&caddy.log().await?);
 
-        // `None` removes a host's status. Every recorded host starts out that way, and the loop
-        // takes out those that still exist.
+        // `None` removes the status of a host that no longer exists.
         let mut status_changes: BTreeMap<_, _> =
             ingress_namespace.status.keys().map(|host| (host.clone(), None)).collect();
-        let mut warning = None;
         for site in &sites {
             status_changes.remove(site.host);
+        }
 
+        let mut warning = None;
+        for site in &sites {
             let old = site.status().cloned().unwrap_or_default();
             let certificate = served_certificates.remove(site.host);
             let new = HostStatus {
-                inputs: site.inputs(),
+                inputs: site.inputs_digest(),
                 error: section_error(site, errors),
                 certificate_error: certificate_error(site, &old, certificate.as_ref(), &orders),
                 certificate,
             };
             // A host whose current section is neither stored nor refused yet keeps its old status.
-            let is_loaded_or_refused = new.error.is_some() || self.is_current(state, site, &stored);
+            let is_loaded_or_refused =
+                new.error.is_some() || self.has_current_section(state, site, &stored);
             if !is_loaded_or_refused || new == old {
                 continue;
             }
@@ -287,7 +291,7 @@ impl IngressController {
     }
 
     /// Whether `routes` has the current version of a host's section.
-    fn is_current(&self, state: &State, site: &Site<'_>, routes: &Routes) -> bool {
+    fn has_current_section(&self, state: &State, site: &Site<'_>, routes: &Routes) -> bool {
         self.render_host(state, site)
             .is_ok_and(|section| routes.file.0.get(&site.section()) == Some(&section.text))
     }
@@ -446,7 +450,7 @@ fn digest_of_inputs(state: &State) -> Option<u64> {
     let mut hosts = Vec::new();
     for site in Site::all(state) {
         let domains = state.namespace_spec(site.namespace).map(|spec| &spec.policy.domains);
-        hosts.push((site.inputs(), domains));
+        hosts.push((site.inputs_digest(), domains));
     }
 
     Some(digest_of(&(task, fingerprints, hosts)))

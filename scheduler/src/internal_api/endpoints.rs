@@ -176,8 +176,8 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         // A node may also subscribe to the service catalog: all workloads and their tasks.
         let catalog = first.catalog.then(|| CatalogCursor {
             changed: self.catalog_changed.subscribe(),
-            read: None,
-            rest: None,
+            read_version: None,
+            unsent_change: None,
         });
         let stream = NodeStream { id, wake, shared: self.shared.clone(), queue, catalog };
         stream.update_subscription(first)?;
@@ -213,23 +213,24 @@ struct NodeStream {
 /// Tracks which version of the service catalog (all workloads and their tasks) a node has received.
 struct CatalogCursor {
     changed: watch::Receiver<()>,
-    read: Option<catalog::CatalogVersion>,
+    read_version: Option<catalog::CatalogVersion>,
     /// What the last message had no room for.
-    rest: Option<CatalogChange>,
+    unsent_change: Option<CatalogChange>,
 }
 
 impl CatalogCursor {
     fn next_part(&mut self, catalog: &Catalog) -> Option<CatalogChange> {
-        let mut change = self.rest.take().or_else(|| catalog.changes_since(&mut self.read))?;
+        let mut change =
+            self.unsent_change.take().or_else(|| catalog.changes_since(&mut self.read_version))?;
         let part = change.take_part();
-        self.rest = part.has_more.then_some(change);
+        self.unsent_change = part.has_more.then_some(change);
         Some(part)
     }
 
     /// Waits until there is a service catalog update to send to the node. Cancel safe.
     async fn wait_for_change(reader: &mut Option<CatalogCursor>) {
         match reader {
-            Some(reader) if reader.read.is_none() || reader.rest.is_some() => {}
+            Some(reader) if reader.read_version.is_none() || reader.unsent_change.is_some() => {}
             // The service holds the sender, so this can't fail.
             Some(reader) => drop(reader.changed.changed().await),
             None => std::future::pending().await,

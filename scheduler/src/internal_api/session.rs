@@ -119,7 +119,7 @@ impl SessionService {
     }
 
     /// Records what a node claims, if that is new. Fails if its key was revoked.
-    async fn record_claims(
+    async fn check_key_and_record_claims(
         &self,
         name: &NodeName,
         key: &str,
@@ -264,14 +264,13 @@ impl session_service_server::SessionService for SessionService {
         }
 
         let key_id = certificate.key.id();
-        // A cluster that may have lost log entries is *on hold*: it collects the nodes'
-        // assignments, and adopts them when it resumes. An agent sends its assignment only then.
-        // Record it before `admit`, which refuses every node during a hold. `record_claims` comes
-        // first here too, because it refuses a node whose key was revoked.
+        // A cluster that may have lost log entries is *on hold*. It admits no node, but collects
+        // the nodes' assignments, and adopts them when it resumes. An agent sends its assignment
+        // only then, so record that before the node is refused below, unless its key was revoked.
         if let Some(assignment) = assignment
             && self.cluster.handle().status().is_leader
         {
-            self.record_claims(&name, &key_id, &info).await?;
+            self.check_key_and_record_claims(&name, &key_id, &info).await?;
             let report = HeldNode { info: info.clone(), assignment, volumes: volumes.clone() };
             self.record_held_node(&name, report).await?;
         }
@@ -281,7 +280,7 @@ impl session_service_server::SessionService for SessionService {
         self.admit(&name, seen).await?;
         self.check_not_cloned(&name, &info)?;
         // A node's claims are the labels, capacity and addresses that it says it has.
-        self.record_claims(&name, &key_id, &info).await?;
+        self.check_key_and_record_claims(&name, &key_id, &info).await?;
 
         let Attachment { session, cluster_version, welcome, signals } =
             self.register(&name, info, oldest_protocol..=protocol).await?;

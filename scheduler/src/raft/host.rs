@@ -501,9 +501,9 @@ impl Host {
         }
 
         self.peers.set_members(replica.state().members());
-        // A `draft` is a copy of the state, given when a snapshot is due. Start writing it only
-        // after the save, which may remove all snapshot files but its own.
-        if let Some(draft) = effects.draft.take() {
+        // Start writing a snapshot only after the save, which may remove all snapshot files but its
+        // own.
+        if let Some(draft) = effects.snapshot_draft.take() {
             self.spawn_snapshot_write(draft)?;
         }
 

@@ -134,13 +134,13 @@ impl Wal {
 
         let scan = scan(&bytes);
         // A broken frame is a torn write only if it is the last one.
-        if let Some(offset) = scan.broken
-            && has_later_frame(&bytes[offset..], scan.sequence)
+        if let Some(offset) = scan.broken_at
+            && has_later_frame(&bytes[offset..], scan.next_sequence)
         {
             return Err(WalError::Corrupt {
                 path: path.into(),
                 offset: offset as u64,
-                sequence: scan.sequence,
+                sequence: scan.next_sequence,
             });
         }
 
@@ -151,11 +151,11 @@ impl Wal {
             path: path.into(),
             end: scan.end as u64,
             allocated: bytes.len() as u64,
-            sequence: scan.sequence,
+            sequence: scan.next_sequence,
             buffer: Vec::new(),
         };
 
-        let torn = scan.broken.is_some();
+        let torn = scan.broken_at.is_some();
         let wal = if torn { wal.truncate_torn_tail()? } else { wal };
         Ok(OpenedWal { wal, payloads: scan.payloads, torn })
     }
@@ -232,23 +232,24 @@ struct Scan {
     /// Offset of the end of the last intact record in the write-ahead log.
     end: usize,
     /// Sequence number that the write-ahead log's next record must have.
-    sequence: u64,
+    next_sequence: u64,
     /// Offset of the end of the write-ahead log's intact records, if anything but zeros follows
     /// them, which means a torn write or corruption.
-    broken: Option<usize>,
+    broken_at: Option<usize>,
 }
 
 fn scan(bytes: &[u8]) -> Scan {
-    let mut scan = Scan { payloads: Vec::new(), end: MAGIC.len(), sequence: 0, broken: None };
+    let mut scan =
+        Scan { payloads: Vec::new(), end: MAGIC.len(), next_sequence: 0, broken_at: None };
     while let Some((sequence, payload)) = frame(&bytes[scan.end..])
-        && sequence == scan.sequence
+        && sequence == scan.next_sequence
     {
         scan.payloads.push(payload.into());
         scan.end += HEADER_BYTES + payload.len();
-        scan.sequence += 1;
+        scan.next_sequence += 1;
     }
 
-    scan.broken = bytes[scan.end..].iter().any(|byte| *byte != 0).then_some(scan.end);
+    scan.broken_at = bytes[scan.end..].iter().any(|byte| *byte != 0).then_some(scan.end);
     scan
 }
 

@@ -43,7 +43,7 @@ const ANONYMOUS_RESPONSES_MAX: usize = 64;
 const HEADERS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of concurrent gRPC health checks and joins per connection. No other call of an
 /// anonymous client is read.
-const OPEN_CALLS_MAX: usize = 4;
+const ANONYMOUS_CALLS_MAX: usize = 4;
 
 /// The connections of one listener.
 pub(super) struct Connections {
@@ -58,7 +58,7 @@ pub(super) struct Origin {
     /// The client's address, and who its certificate says that it is. `None` on the Unix socket.
     tls: Option<(SocketAddr, PeerCertificate)>,
     is_trusted: AtomicBool,
-    open_calls: Semaphore,
+    anonymous_calls: Semaphore,
     anonymous_responses: AtomicUsize,
     /// Closes the connection at once.
     abort: CancellationToken,
@@ -69,7 +69,7 @@ impl Origin {
         Origin {
             tls: None,
             is_trusted: true.into(),
-            open_calls: Semaphore::new(OPEN_CALLS_MAX),
+            anonymous_calls: Semaphore::new(ANONYMOUS_CALLS_MAX),
             anonymous_responses: 0.into(),
             abort: CancellationToken::new(),
         }
@@ -91,13 +91,13 @@ impl Origin {
         self.tls.as_ref().map(|(_, peer)| peer)
     }
 
-    /// Lifts the limits of an anonymous connection.
-    pub(super) fn trust(&self) {
+    /// Records that the connection has presented a valid credential.
+    pub(super) fn lift_anonymous_limits(&self) {
         self.is_trusted.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn open_call_slot(&self) -> Option<SemaphorePermit<'_>> {
-        self.open_calls.try_acquire().ok()
+    pub(super) fn take_anonymous_call_slot(&self) -> Option<SemaphorePermit<'_>> {
+        self.anonymous_calls.try_acquire().ok()
     }
 
     /// Counts a response to an anonymous client. Returns whether the connection should take no more

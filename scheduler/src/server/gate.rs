@@ -59,7 +59,7 @@ const LARGE_REQUEST_BYTES: usize = 64 << 10;
 const BODY_BYTES_MAX: usize = REQUEST_BYTES_MAX + 16;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The paths of the gRPC calls that need no credential.
-const OPEN_CALL_PATHS: [&str; 2] =
+const ANONYMOUS_CALL_PATHS: [&str; 2] =
     ["/grpc.health.v1.Health/Check", "/dray.internal.v1.JoinService/Join"];
 
 /// The API call that a request makes.
@@ -92,8 +92,8 @@ pub(super) async fn admit(
     if dray_rest::is_grpc(&request) {
         let path = request.uri().path();
         // Anybody may make these calls, so only their number per connection is limited.
-        if OPEN_CALL_PATHS.contains(&path) {
-            let Some(_slot) = origin.open_call_slot() else {
+        if ANONYMOUS_CALL_PATHS.contains(&path) {
+            let Some(_slot) = origin.take_anonymous_call_slot() else {
                 return Status::resource_exhausted("too many calls on one connection").into_http();
             };
             return next.run(request).await;
@@ -149,7 +149,7 @@ impl Gate {
             address: origin.address(),
             call: call.name,
             right: call.right,
-            is_without_admin: request.headers().contains_key(access::WITHOUT_ADMIN_HEADER),
+            drops_admin_role: request.headers().contains_key(access::WITHOUT_ADMIN_HEADER),
         };
 
         let caller = self.check_access(claim, origin).await?;
@@ -167,7 +167,7 @@ impl Gate {
         // Most calls are allowed by this scheduler's own state, without asking the leader.
         let authenticate = || Caller::authenticate(&self.cluster, &self.log, claim.clone());
         if let Some(caller) = authenticate().ok().filter(|caller| caller.check_call().is_ok()) {
-            origin.trust();
+            origin.lift_anonymous_limits();
             return Ok(caller);
         }
 
@@ -175,7 +175,7 @@ impl Gate {
         // again before refusing.
         self.catch_up().await?;
         let caller = authenticate().inspect_err(|status| self.audit_rejection(&claim, status))?;
-        origin.trust();
+        origin.lift_anonymous_limits();
 
         if let Err(status) = caller.check_call() {
             caller.audit_failure(&status).await;
@@ -221,7 +221,7 @@ impl Gate {
 
         // Wait until the tenant's earlier calls are paid off, and charge this one. Other users
         // don't wait.
-        share.turn(cost).await;
+        share.wait_for_turn(cost).await;
         Ok(caller.with_share(share))
     }
 
@@ -358,7 +358,7 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
 
     let failed = failure(response.headers());
     let code = failed.as_ref().map_or(Code::Ok, Status::code);
-    caller.record(code, started.elapsed());
+    caller.record_metrics(code, started.elapsed());
 
     if let Some(status) = failed {
         caller.audit_failure(&status).await;

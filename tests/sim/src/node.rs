@@ -421,7 +421,8 @@ impl Node {
             instance.last_exit = (stage == InstanceStage::Exited).then(|| exit(id, now_ms));
             instance.has_run =
                 !matches!(container.state, ContainerState::Waiting | ContainerState::Held);
-            instance.filling = container.missing != 0 && container.state != ContainerState::Exited;
+            instance.filling_memory =
+                container.missing != 0 && container.state != ContainerState::Exited;
             instance.migration = side.and_then(|side| self.part(id, side, failure));
 
             (id.clone(), instance)

@@ -400,7 +400,8 @@ impl Scheduler {
 
     fn perform(&mut self, mut effects: Effects, fabric: &mut Fabric) {
         self.send_all(std::mem::take(&mut effects.early), fabric);
-        if let Some(finished) = effects.draft.take().and_then(|draft| draft.finish().ok()) {
+        if let Some(finished) = effects.snapshot_draft.take().and_then(|draft| draft.finish().ok())
+        {
             self.drafted = Some(Box::new(finished));
             let takes_ms = fabric.rng.delay(1..50, 50..5_000);
             self.after(takes_ms, SchedulerTimer::SnapshotWritten, fabric);

@@ -26,7 +26,7 @@ use crate::machine::{InstallFlags, Machine, SshFlags};
 use crate::output::Printer;
 use crate::output::progress::step;
 use crate::token::context_of;
-use crate::wait::resumable;
+use crate::wait::run_repeatable_steps;
 
 const FIRST_SCHEDULER_CONFIG: &str = "id = 1\ncluster_cidr = '10.88.0.0/16'";
 const ADMIN_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -76,7 +76,7 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: &Args, context: Option<&str>, out: &mut Printer) -> Result<ExitCode> {
-    resumable(async |out: &mut Printer| create(args, context, out).await, out).await
+    run_repeatable_steps(async |out: &mut Printer| create(args, context, out).await, out).await
 }
 
 async fn create(args: &Args, context: Option<&str>, out: &mut Printer) -> Result<()> {
@@ -247,7 +247,7 @@ async fn over_ssh(
     let cluster_id = cluster_status::status(&client).await?.cluster_id;
     out.line(format_args!("cluster {cluster_id} is ready; switched to context/{name}"))?;
 
-    key::save_copy(&cluster_id, &client, out).await
+    key::save_key_locally(&cluster_id, &client, out).await
 }
 
 /// Returns the arguments with which `clusterctl` creates the cluster on the remote machine.

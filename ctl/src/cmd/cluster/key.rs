@@ -126,7 +126,7 @@ pub(super) async fn rotate(
 
     // Backups use the new key from now on, so it is saved before the wait. The client stays with
     // the scheduler that has started the rotation, which already has that key.
-    save_copy(&status.cluster_id, client, out).await?;
+    save_key_locally(&status.cluster_id, client, out).await?;
     replace_ca_in_contexts(connection, &started.ca_certificate)?;
 
     if !args.wait.is_enabled() {
@@ -183,7 +183,11 @@ async fn wait_until_in_use(number: u32, client: &Client, out: &mut Printer) -> R
 }
 
 /// Saves the cluster key next to the contexts, so that it survives the loss of all schedulers.
-pub(super) async fn save_copy(cluster_id: &str, client: &Client, out: &mut Printer) -> Result<()> {
+pub(super) async fn save_key_locally(
+    cluster_id: &str,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<()> {
     ensure!(cluster_id.chars().all(|c| c.is_ascii_hexdigit()), "invalid cluster ID {cluster_id:?}");
     let path = key_path(cluster_id)?;
     replace_predecessor(&path, &fetch_key(client).await?)?;

@@ -11,7 +11,7 @@ use crate::cmd::EXIT_INTERRUPTED;
 use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
-use crate::stream::container::{ContainerArgs, ContainerRef, containers};
+use crate::stream::container::{ContainerArgs, ContainerRef, container_client};
 use crate::wait::{set_paused, unless_interrupted};
 
 const EXAMPLES: &str = "\
@@ -100,7 +100,7 @@ async fn commit(
         message,
         validate_only: false,
     };
-    let call = async |channel| containers(channel).commit_image(request.clone()).await;
+    let call = async |channel| container_client(channel).commit_image(request.clone()).await;
 
     // Archiving the files can take long.
     Ok(client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, call).await?)

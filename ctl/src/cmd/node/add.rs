@@ -231,7 +231,8 @@ async fn add_scheduler(
     let status = cluster_status::best_status(client).await?;
     let former = status.schedulers.iter().find(|scheduler| Some(scheduler.id) == former_id);
 
-    // There is nothing to add if the former scheduler has this cluster's data, and votes.
+    // There is nothing to add if the former scheduler has this cluster's data, and votes. Only the
+    // user's contexts may still lack its address.
     if let Some(member) = former
         && member.cluster_id == status.cluster_id
         && !member.learner
@@ -249,7 +250,9 @@ async fn add_scheduler(
         );
     }
 
-    // The machine has lost its scheduler, as after a reinstallation, so a new one replaces it.
+    // The cluster lists a scheduler that the machine no longer has, as after a reinstallation.
+    // Remove it, so that the new one replaces it. That also removes its address from the user's
+    // contexts, so go on with the connection that matches them.
     let connection = if id_on_machine.is_none()
         && let Some(gone) = former
     {

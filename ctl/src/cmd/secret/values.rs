@@ -159,6 +159,7 @@ fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
 
     line.truncate(length?);
     ensure!(line.last() != Some(&CTRL_C), "interrupted");
+    // Without ISIG, these keys would silently become part of the value.
     ensure!(
         !line.contains(&CTRL_Z) && !line.contains(&CTRL_BACKSLASH),
         "Ctrl-Z and Ctrl-\\ don't work at this prompt; enter the value again without them"

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::output::Printer;
 use crate::output::escape::printable;
-use crate::stream::container::{ContainerArgs, ReportFormat, containers, next};
+use crate::stream::container::{ContainerArgs, ReportFormat, container_client, next};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,7 +31,7 @@ pub(super) struct Args {
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let wanted = args.container.resolve(client).await?;
     let request = ListFileChangesRequest { task: wanted.task, container: wanted.container };
-    let call = async |channel| containers(channel).list_file_changes(request.clone()).await;
+    let call = async |channel| container_client(channel).list_file_changes(request.clone()).await;
     let mut changes = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, call).await?;
 
     let mut items = Vec::new();

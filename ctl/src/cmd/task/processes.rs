@@ -7,7 +7,7 @@ use dray_proto::v1::{ContainerProcess, ListProcessesRequest};
 
 use crate::output::Printer;
 use crate::output::text::{bytes, span};
-use crate::stream::container::{ContainerArgs, ReportFormat, containers};
+use crate::stream::container::{ContainerArgs, ReportFormat, container_client};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,7 +37,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     let wanted = args.container.resolve(client).await?;
     let request = ListProcessesRequest { task: wanted.task, container: wanted.container };
     let all = client
-        .call(async |channel| containers(channel).list_processes(request.clone()).await)
+        .call(async |channel| container_client(channel).list_processes(request.clone()).await)
         .await?;
 
     match args.output {

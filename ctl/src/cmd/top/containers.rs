@@ -15,7 +15,7 @@ use crate::cmd::ScopeFlag;
 use crate::object::TaskOrWorkload;
 use crate::output::text::bytes;
 use crate::output::{Printer, Scope};
-use crate::stream::container::{ReportFormat, containers};
+use crate::stream::container::{ReportFormat, container_client};
 
 /// Interval between two samples of the containers' resource usage.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,7 +104,8 @@ pub(super) async fn run(
     }
 
     // Rates need two samples, so the first is only a baseline, even without `--watch`.
-    let sample = async |channel| containers(channel).list_container_stats(request.clone()).await;
+    let sample =
+        async |channel| container_client(channel).list_container_stats(request.clone()).await;
     let mut previous = client.call(sample).await?;
     loop {
         tokio::time::sleep(STATS_INTERVAL).await;
@@ -146,7 +147,7 @@ fn show(
     }
 
     Ok(out.table(
-        &[scope.column().as_slice(), &COLUMNS].concat(),
+        &[scope.namespace_column().as_slice(), &COLUMNS].concat(),
         views.iter().map(|view| view.row(scope)),
     )?)
 }

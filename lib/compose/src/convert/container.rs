@@ -71,9 +71,9 @@ const START_PERIOD_MIN: Duration = Duration::from_secs(300);
 const FAILURE_THRESHOLD_MAX: u64 = 100;
 
 /// Sets the container's name, image and pull policy, and records the image's build if it has one.
-fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+fn image(cx: &mut Context<'_>, service: &Service<'_>, container: &mut Node) -> Result {
     let node = service.node;
-    to.set("name", node.with_text(sanitize_name(service.name)));
+    container.set("name", node.with_text(sanitize_name(service.name)));
     let image = match (node.find("image"), node.find("build")) {
         (Some(image), _) => image.with_text(image.text()?),
         // Image names are cluster-wide, so the default name includes the project's.
@@ -81,13 +81,16 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
             .with_text(sanitize_name(&format!("{}-{}", cx.merged.name, service.name)) + ":latest"),
         (None, None) => return Err(node.diagnostic("either `image` or `build` is required")),
     };
-    to.set("image", image.clone());
+    container.set("image", image.clone());
 
     if let Some(build_section) = node.find("build") {
-        let always = node.text_at("pull_policy")? == Some("build");
-        cx.builds.push(ImageBuild { always, ..build(build_section, image.text()?)? });
+        let always_rebuild = node.text_at("pull_policy")? == Some("build");
+        cx.builds.push(ImageBuild {
+            always: always_rebuild,
+            ..parse_build(build_section, image.text()?)?
+        });
         // A built image doesn't come from a registry.
-        to.set("imagePullPolicy", build_section.with_text("never"));
+        container.set("imagePullPolicy", build_section.with_text("never"));
     } else if let Some(policy) = node.find("pull_policy") {
         // Dray has no periodic pulls, so a policy such as `every_12h` always pulls.
         let pull_policy = if policy.text()?.starts_with("every_") {
@@ -95,13 +98,13 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
         } else {
             choice(policy, &PULL_POLICIES)?
         };
-        to.set("imagePullPolicy", policy.with_text(pull_policy));
+        container.set("imagePullPolicy", policy.with_text(pull_policy));
     }
 
     Ok(())
 }
 
-fn build(node: &Node, image: &str) -> Result<ImageBuild> {
+fn parse_build(node: &Node, image: &str) -> Result<ImageBuild> {
     let context = build_context(node)?;
     let mut args = Variables::new();
     for (name, value) in node.entries_at("args")?.iter().filter(|(_, value)| !value.is_null()) {

@@ -112,6 +112,11 @@ impl<'a> ServiceGroup<'a> {
         others.skip(1).any(|other| other.name == service.name)
     }
 
+    /// Returns the service that becomes the task's main container.
+    fn main_container(&self) -> Option<&'a Service<'a>> {
+        self.containers().into_iter().find(|service| !self.is_init(service))
+    }
+
     /// Lets a sidecar that would never restart do so on failure, if it depends on the main
     /// container. Sidecars start first, so it may fail merely because the main container isn't up.
     pub(super) fn retry_early_sidecar(
@@ -123,9 +128,7 @@ impl<'a> ServiceGroup<'a> {
         if container.find("restartPolicy").and_then(|mode| mode.text().ok()) != Some("never") {
             return;
         }
-        let Some(main) = self.containers().into_iter().find(|other| !self.is_init(other)) else {
-            return;
-        };
+        let Some(main) = self.main_container() else { return };
         let Some(dependency) = service.dependency_on(main) else { return };
 
         container.set("restartPolicy", dependency.with_text("onFailure"));
@@ -151,7 +154,7 @@ impl<'a> ServiceGroup<'a> {
     /// first is the main container.
     pub(super) fn containers(&self) -> Vec<&'a Service<'a>> {
         let mut all: Vec<_> = self.active().collect();
-        if let Some(main) = self.main_container(&all) {
+        if let Some(main) = self.main_container_index(&all) {
             all[..=main].rotate_right(1);
         }
         all
@@ -159,7 +162,7 @@ impl<'a> ServiceGroup<'a> {
 
     /// Returns the index of the service that must become the main container, if the order of
     /// `services` doesn't do. The main container starts last, and its exit ends the task.
-    fn main_container(&self, services: &[&Service<'_>]) -> Option<usize> {
+    fn main_container_index(&self, services: &[&Service<'_>]) -> Option<usize> {
         let can_be_main = |service: &&Service<'_>| {
             !service.runs_to_completion && !service.may_be_setup() && !self.is_awaited(service)
         };
@@ -220,8 +223,8 @@ impl<'a> ServiceGroup<'a> {
             }
         }
 
-        self.check_order(report);
-        ports::check_shared(self, report);
+        self.check_start_order(report);
+        ports::check_port_conflicts(self, report);
     }
 
     fn check_replicas_share_no_volume(&self, spec: &Node, report: &mut Diagnostics) {
@@ -261,7 +264,8 @@ impl<'a> ServiceGroup<'a> {
         }
     }
 
-    fn check_order(&self, report: &mut Diagnostics) {
+    /// Rejects a service that runs to completion but depends on a long-running one in its task.
+    fn check_start_order(&self, report: &mut Diagnostics) {
         for service in self.active() {
             let inside = service
                 .dependencies

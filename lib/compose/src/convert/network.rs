@@ -62,8 +62,8 @@ pub(super) fn convert(
     }
 
     for service in group.active() {
-        links(service, groups, spec)?;
-        extra_hosts(cx, service, spec)?;
+        add_link_aliases(service, groups, spec)?;
+        add_extra_hosts(cx, service, spec)?;
     }
 
     remove_redundant_aliases(spec, &group.name);
@@ -135,7 +135,7 @@ fn add_peer_aliases<'g>(
 
 /// Converts a Compose service's `links` and `external_links`, each written as `NAME[:ALIAS]`, to
 /// host aliases.
-fn links(service: &Service<'_>, groups: &[ServiceGroup<'_>], spec: &mut Node) -> Result {
+fn add_link_aliases(service: &Service<'_>, groups: &[ServiceGroup<'_>], spec: &mut Node) -> Result {
     for link in
         service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?)
     {
@@ -153,7 +153,7 @@ fn external_workload(name: &str) -> String {
     format!("{}.{}", sanitize_name(workload), sanitize_name(namespace))
 }
 
-fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
+fn add_extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     for (name, node) in service.node.entries_at("extra_hosts")? {
         match node.text()?.trim_matches(['[', ']']).parse() {
             Ok(IpAddr::V4(address)) => add_host(spec, name, node.with_text(address.to_string())),

@@ -194,7 +194,7 @@ fn record_external(
 /// Converts a Compose service's `env_file` and `environment` to the container's `env`. Values that
 /// look sensitive go into a Secret so that the workload spec doesn't expose them.
 pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
-    let mut variables = from_files(cx, service)?;
+    let mut variables = read_env_files(cx, service)?;
     variables.extend(service.node.entries_at("environment")?.iter().cloned());
     let secret = sanitize_name(&format!("{}-env", service.name));
     for (name, node) in variables.iter().filter(|(_, node)| !node.is_null()) {
@@ -212,7 +212,7 @@ pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut 
 }
 
 /// Reads the variables of a service's `env_file` entries. A later file overrides an earlier one.
-fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String, Node>> {
+fn read_env_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String, Node>> {
     let inputs = cx.inputs;
     let mut variables = BTreeMap::<String, Node>::new();
     for file in service.node.items_at("env_file")? {
@@ -226,13 +226,14 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
 
         cx.warn_if_outside_project(&path, file);
         let text = inputs.text(&path, &file.location)?;
+        // `raw` is the only `format` that may be given.
         let is_raw =
             file.find("format").map_or(Ok(false), |format| choice(format, &[("raw", true)]))?;
         // A value may refer to the project's variables, or else to those of earlier files. Each
         // substitution is charged to the budget, which limits how far the files can expand.
         let look_up = |name: &str| {
             let earlier = || Some(variables.get(name)?.text().ok()?.to_owned());
-            cx.merged.variables.get(name).or_else(|| inputs.budget.variable(earlier))
+            cx.merged.variables.get(name).or_else(|| inputs.budget.spend_on_variable(earlier))
         };
         let parsed = if is_raw {
             dotenv::parse_raw(&text, inputs.budget)?

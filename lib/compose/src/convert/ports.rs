@@ -52,7 +52,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
 }
 
 /// Rejects containers of the same task that declare the same port.
-pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
+pub(super) fn check_port_conflicts(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
     let mut listeners = BTreeMap::new();
     for service in group.active().filter(|service| !service.runs_to_completion) {
         for port in
@@ -72,8 +72,8 @@ pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
 
 /// Converts one entry of `ports`, which may be a range, to one manifest port per container port.
 fn convert_entry(entry: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
-    let container_ports = range(entry.required("target")?)?;
-    let mut host_ports = published(entry, report)?;
+    let container_ports = parse_port_range(entry.required("target")?)?;
+    let mut host_ports = host_ports_to_publish(entry, report)?;
     // Ranges are paired port by port, so their lengths must match. The exception is a single
     // container port with a range of host ports, which is published on the first of them.
     if let Some(host_ports) = &host_ports
@@ -110,12 +110,15 @@ fn convert_entry(entry: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
 
 /// Returns the node ports that an entry of a Compose service's `ports` publishes, or `None` if it
 /// publishes none.
-fn published(entry: &Node, report: &mut Diagnostics) -> Result<Option<RangeInclusive<u16>>> {
+fn host_ports_to_publish(
+    entry: &Node,
+    report: &mut Diagnostics,
+) -> Result<Option<RangeInclusive<u16>>> {
     let address = entry.text_at("host_ip")?.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
     let address: IpAddr =
         address.parse().map_err(|_| entry.diagnostic(format!("invalid IP address {address:?}")))?;
 
-    let host_ports = entry.find("published").map(range).transpose()?;
+    let host_ports = entry.find("published").map(parse_port_range).transpose()?;
 
     if address.is_loopback() {
         let why = "the port would be exposed to the whole network, not just localhost";
@@ -144,7 +147,7 @@ fn warn_unpublished(entry: &Node, why: &str, report: &mut Diagnostics) {
     report.warn(entry, warning);
 }
 
-fn range(node: &Node) -> Result<RangeInclusive<u16>> {
+fn parse_port_range(node: &Node) -> Result<RangeInclusive<u16>> {
     let text = node.text()?;
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = first.parse::<u16>().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);

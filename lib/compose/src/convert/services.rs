@@ -61,14 +61,18 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
     })?;
     // Services inherit mounts through `volumes_from`. This step follows the sort, so that a
     // service's mounts are complete before another one inherits them.
-    fill_in_from_others(&mut services, root, cx.inputs.budget)?;
+    resolve_completion_and_mounts(&mut services, root, cx.inputs.budget)?;
     Ok(services)
 }
 
 /// Sets what a service gets from other services: whether one waits for it to complete, and its
 /// inherited mounts. `services` must be in dependency order, so that a service's mounts are
 /// complete before another one inherits them.
-fn fill_in_from_others(services: &mut [Service<'_>], root: &Node, budget: &Budget) -> Result {
+fn resolve_completion_and_mounts(
+    services: &mut [Service<'_>],
+    root: &Node,
+    budget: &Budget,
+) -> Result {
     for index in 0..services.len() {
         let mut dependencies = services.iter().flat_map(|service| &service.dependencies);
         let is_awaited_to_complete = dependencies.any(|dependency| {

@@ -27,8 +27,9 @@ pub(crate) fn parse(
             column: 1,
             ..file.clone()
         };
-        let look_up =
-            |name: &str| outer(name).or_else(|| budget.variable(|| found.get(name).cloned()));
+        let look_up = |name: &str| {
+            outer(name).or_else(|| budget.spend_on_variable(|| found.get(name).cloned()))
+        };
 
         let parsed = statement(&mut rest, &look_up);
         if let Some((name, value)) = parsed.map_err(|problem| location().diagnostic(problem))? {

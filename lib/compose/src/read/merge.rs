@@ -44,7 +44,7 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
             if !matches!(key, "command" | "entrypoint" | "test") =>
         {
             for item in more {
-                add(key, items, item);
+                append_or_replace(key, items, item);
             }
         }
         // An empty value leaves a collection as it is, but clears `command` and `entrypoint`.
@@ -56,7 +56,7 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
 
 /// Appends an item to a list, or replaces an equivalent item (for mounts, one with the same
 /// `target`).
-fn add(key: &str, items: &mut Vec<Node>, item: Node) {
+fn append_or_replace(key: &str, items: &mut Vec<Node>, item: Node) {
     let is_same = |other: &Node| match key {
         "volumes" | "secrets" | "configs" => other.find("target") == item.find("target"),
         _ => *other == item,

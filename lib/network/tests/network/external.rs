@@ -34,8 +34,12 @@ async fn migrate(
     old.block_ingress(&format!("t-0@{epoch}")).await.unwrap();
 
     let own = v4(stream.local_addr().unwrap());
-    let flows: Vec<_> =
-        old.flows(TASK, None).unwrap().into_iter().filter(|flow| flow.task == own).collect();
+    let flows: Vec<_> = old
+        .list_flows_and_drop_handshakes(TASK, None)
+        .unwrap()
+        .into_iter()
+        .filter(|flow| flow.task == own)
+        .collect();
     assert_eq!(flows.len(), 1, "{flows:?}");
 
     let connection = dump_connection(stream);
@@ -146,7 +150,7 @@ async fn handshake_during_migration_succeeds() {
     std::thread::sleep(Duration::from_millis(200));
 
     assert_eq!(
-        lab.nodes[0].flows(TASK, None).unwrap(),
+        lab.nodes[0].list_flows_and_drop_handshakes(TASK, None).unwrap(),
         [],
         "a connection in the handshake should not be listed"
     );

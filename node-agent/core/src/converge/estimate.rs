@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::rate::{rate, time};
+use crate::rate::{rate, transfer_time};
 
 /// Rate of reading and comparing files assumed until the first measurement, in bytes per second.
 const ASSUMED_READ_RATE: u64 = 1_000_000_000;
@@ -65,7 +65,7 @@ impl RoundMeasurement {
         if self.cleaned_bytes == 0 {
             return Duration::MAX;
         }
-        time(self.memory_bytes, rate(self.cleaned_bytes, self.sent_in)).max(self.sent_in)
+        transfer_time(self.memory_bytes, rate(self.cleaned_bytes, self.sent_in)).max(self.sent_in)
     }
 }
 
@@ -91,8 +91,9 @@ pub struct FreezeEstimate {
 }
 
 impl FreezeEstimate {
-    /// The part of the freeze time that more pre-copy rounds can reduce.
-    pub(super) fn remaining(&self) -> Duration {
+    /// The time to send the remaining data: the part of the freeze time that more pre-copy rounds
+    /// can reduce.
+    pub(super) fn send_time(&self) -> Duration {
         self.memory.saturating_add(self.files)
     }
 
@@ -143,7 +144,7 @@ impl Rates {
 
     /// Returns the bandwidth in uncompressed bytes per second, given a `limit` on the rate on the
     /// wire.
-    pub(super) fn limited(&self, limit: Option<u64>) -> u64 {
+    pub(super) fn limited_bandwidth(&self, limit: Option<u64>) -> u64 {
         let limit = limit.map(|limit| limit.saturating_mul(self.compression_permille) / 1000);
         limit.map_or(self.bandwidth, |limit| self.bandwidth.min(limit)).max(1)
     }
@@ -154,16 +155,17 @@ impl Rates {
         measured: &RoundMeasurement,
         limit: Option<u64>,
     ) -> FreezeEstimate {
-        let bandwidth = self.limited(limit);
+        let bandwidth = self.limited_bandwidth(limit);
         let files = &measured.files;
         // Dirty memory can take less time than the bandwidth suggests, because a page that was
         // written but hasn't changed isn't sent. So cap the time at what the latest round's pace
         // implies.
-        let memory_time = time(measured.memory_bytes, bandwidth).min(measured.memory_time_max());
+        let memory_time =
+            transfer_time(measured.memory_bytes, bandwidth).min(measured.memory_time_max());
         let files_time = files
             .scan_time
-            .saturating_add(time(files.read_bytes, self.read_rate))
-            .saturating_add(time(files.send_bytes, bandwidth));
+            .saturating_add(transfer_time(files.read_bytes, self.read_rate))
+            .saturating_add(transfer_time(files.send_bytes, bandwidth));
 
         let is_first_round = measured.dirtied_in.is_zero();
         FreezeEstimate {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::rate::time;
+use crate::rate::transfer_time;
 
 /// Bounds on how long before the scheduler's deadline the source node cancels a migration that
 /// hasn't converged.
@@ -46,9 +46,9 @@ impl PrecopyPolicy {
         let Some(deadline_ms) = deadline_ms.filter(|_| !self.force) else { return self };
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms));
         let early = (self.timeout / 20).clamp(MIN_DEADLINE_MARGIN, MAX_DEADLINE_MARGIN);
-        let queue = self
-            .limit
-            .map_or(Duration::ZERO, |limit| time(DEADLINE_MARGIN_ITEMS * item_bytes, limit));
+        let queue = self.limit.map_or(Duration::ZERO, |limit| {
+            transfer_time(DEADLINE_MARGIN_ITEMS * item_bytes, limit)
+        });
         let timeout = left.saturating_sub(early + queue).clamp(self.timeout / 4, self.timeout);
         PrecopyPolicy { timeout, ..self }
     }

@@ -11,7 +11,7 @@ pub(super) fn not_converged(
     measured: &RoundMeasurement,
     estimate: &FreezeEstimate,
 ) -> String {
-    explain(budget, measured, estimate, " or timeout")
+    explain(budget, measured, estimate, LongerTimeout::MayHelp)
 }
 
 /// Explains why a migration was canceled before its timeout. Doesn't suggest a longer timeout,
@@ -21,17 +21,24 @@ pub(super) fn stuck(
     measured: &RoundMeasurement,
     estimate: &FreezeEstimate,
 ) -> String {
-    format!("throttling the task did not help; {}", explain(budget, measured, estimate, ""))
+    let explanation = explain(budget, measured, estimate, LongerTimeout::WouldNotHelp);
+    format!("throttling the task did not help; {explanation}")
+}
+
+/// Whether pre-copy could converge if it had more time.
+#[derive(Clone, Copy)]
+enum LongerTimeout {
+    MayHelp,
+    WouldNotHelp,
 }
 
 /// Says by how much the freeze would miss its budget, whether files or memory dominate it, and what
-/// would help. `or_timeout` follows the list of settings to raise: it is `" or timeout"` if a
-/// longer timeout could help, and otherwise empty.
+/// would help.
 fn explain(
     budget: Duration,
     measured: &RoundMeasurement,
     estimate: &FreezeEstimate,
-    or_timeout: &str,
+    longer_timeout: LongerTimeout,
 ) -> String {
     let main_cost = if estimate.is_mostly_files() {
         format!(
@@ -57,6 +64,10 @@ fn explain(
         "keep frequently changing files in a volume, raise downtimeBudget"
     } else {
         "raise downtimeBudget"
+    };
+    let or_timeout = match longer_timeout {
+        LongerTimeout::MayHelp => " or timeout",
+        LongerTimeout::WouldNotHelp => "",
     };
 
     format!(

@@ -360,8 +360,8 @@ fn round(
     pause: Duration,
     left: Duration,
 ) -> RoundMeasurement {
-    let reading = time(before.files.read_bytes, READ_RATE).min(left);
-    let sending = time(before.pending_bytes(), task.bandwidth).min(left - reading);
+    let reading = transfer_time(before.files.read_bytes, READ_RATE).min(left);
+    let sending = transfer_time(before.pending_bytes(), task.bandwidth).min(left - reading);
     let round = (reading + sending).max(pause) + ms(1);
     let sent = bytes(task.bandwidth, sending).min(before.pending_bytes());
     let written = |rate: u64, most: u64| bytes(rate * permille / 1000, round).min(most);
@@ -391,7 +391,7 @@ fn moderate_writer_converges_over_gigabit() {
     let task = Task::memory_only(1000 * MB, 200 * MB, 50 * MB, 118 * MB, true);
     let run = simulate(&task, policy(), FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Freeze);
-    assert!(time(run.left, task.bandwidth) < ms(60), "{} bytes remained", run.left);
+    assert!(transfer_time(run.left, task.bandwidth) < ms(60), "{} bytes remained", run.left);
     assert!(run.throttles.is_empty());
 }
 

@@ -32,6 +32,7 @@ pub fn mark_started(
 
     match action {
         InstanceAction::Start(task) => {
+            // Forget the previous run's probe results and pause. `Ready` is the default health.
             instance.health = HealthStatus::Ready;
             instance.pause = PauseState::Off;
             // A first start on this node continues from the scheduler's restart count.
@@ -61,7 +62,7 @@ pub fn mark_started(
         InstanceAction::Stop { .. }
         | InstanceAction::Remove
         | InstanceAction::Release
-        | InstanceAction::Retain
+        | InstanceAction::RetainFrozen
         | InstanceAction::Thaw => {}
     }
 }
@@ -75,7 +76,7 @@ fn stage_during(action: &InstanceAction) -> Option<InstanceStage> {
         InstanceAction::Prepare(_) => Some(InstanceStage::Preparing),
         InstanceAction::Send(_) | InstanceAction::Checkpoint(_) => Some(InstanceStage::Copying),
         InstanceAction::Release => Some(InstanceStage::Releasing),
-        InstanceAction::Retain => Some(InstanceStage::Retained),
+        InstanceAction::RetainFrozen => Some(InstanceStage::Retained),
         InstanceAction::Thaw => Some(InstanceStage::Thawing),
         InstanceAction::Pause
         | InstanceAction::Unpause

@@ -190,7 +190,7 @@ fn source_is_removed_after_target_resumes() {
 
     let committed = assignment(&[], &[migration(Side::Source, MigrationPhase::Committed)]);
     assert_eq!(node.milestone(&committed), None);
-    assert_eq!(node.step(&committed), [InstanceAction::Retain]);
+    assert_eq!(node.step(&committed), [InstanceAction::RetainFrozen]);
 
     let resumed = assignment(&[], &[migration(Side::Source, MigrationPhase::Resumed)]);
     assert_eq!(

@@ -52,7 +52,7 @@ pub fn make_external(
     keys: &[u64],
 ) -> Result<BTreeMap<u64, MemfdAttributes>, ImagePatchError> {
     let mut attributes_by_key = BTreeMap::new();
-    let mut key_of_id = BTreeMap::new();
+    let mut key_by_inode_id = BTreeMap::new();
     let path = images.join("memfd.img");
     if keys.is_empty() || !path.exists() {
         return Ok(attributes_by_key);
@@ -63,7 +63,7 @@ pub fn make_external(
         for inode in std::mem::take(inodes) {
             let key = memfd_key(inode.inode_number()?, inode.huge_page_flags()?.is_some());
             if keys.contains(&key) {
-                key_of_id.insert(inode.id()?, key);
+                key_by_inode_id.insert(inode.id()?, key);
                 attributes_by_key.insert(key, attributes(&inode)?);
             } else {
                 inodes.push(inode);
@@ -72,16 +72,19 @@ pub fn make_external(
         Ok(())
     })?;
 
-    convert_uses(images, &key_of_id)?;
+    convert_uses(images, &key_by_inode_id)?;
     Ok(attributes_by_key)
 }
 
-/// Turns the open files of the memfds in `key_of_id` into regular files, and then the descriptors
-/// and mappings of those files.
-fn convert_uses(images: &Path, key_of_id: &BTreeMap<u64, u64>) -> Result<(), ImagePatchError> {
+/// Turns the open files of the memfds in `key_by_inode_id` into regular files, and then the
+/// descriptors and mappings of those files.
+fn convert_uses(
+    images: &Path,
+    key_by_inode_id: &BTreeMap<u64, u64>,
+) -> Result<(), ImagePatchError> {
     let mut converted_file_ids = BTreeSet::new();
     ImageFile::load(images.join("files.img"))?.edit_each(|file| {
-        if let Some(id) = convert_file(file, key_of_id)? {
+        if let Some(id) = convert_file(file, key_by_inode_id)? {
             converted_file_ids.insert(id);
         }
         Ok(())
@@ -110,20 +113,22 @@ fn attributes(inode: &MemfdInode<'_>) -> Result<MemfdAttributes, MalformedMessag
     })
 }
 
-/// Turns an open file of one of the memfds in `key_of_id` into an external regular file, and
-/// returns its file ID. Returns `None`, and changes nothing, for any other file.
+/// Turns an open file of one of the memfds in `key_by_inode_id` into an external regular file,
+/// which CRIU inherits under the name that derives from its [`memfd_key`]. Returns its file ID.
+/// Returns `None`, and changes nothing, for any other file.
 fn convert_file(
     entry: &mut FileEntry<'_>,
-    key_of_id: &BTreeMap<u64, u64>,
+    key_by_inode_id: &BTreeMap<u64, u64>,
 ) -> Result<Option<u64>, MalformedMessage> {
     if entry.kind()? != file_kind::MEMFD {
         return Ok(None);
     }
 
     let memfd = entry.memfd()?.ok_or(MalformedMessage::Incomplete)?;
-    let Some(key) = key_of_id.get(&memfd.inode_id()?) else { return Ok(None) };
-    let id = memfd.id()?;
-    let mut regular = regular_file(id, inherit_key(*key).as_ref(), memfd.flags()?, memfd.owner()?);
+    let Some(key) = key_by_inode_id.get(&memfd.inode_id()?) else { return Ok(None) };
+    let file_id = memfd.id()?;
+    let mut regular =
+        regular_file(file_id, inherit_key(*key).as_ref(), memfd.flags()?, memfd.owner()?);
     regular.set_offset(memfd.offset()?);
     regular.set_is_external(1);
 
@@ -131,7 +136,7 @@ fn convert_file(
     entry.set_memfd(None);
     entry.set_regular(regular);
 
-    Ok(Some(id.into()))
+    Ok(Some(file_id.into()))
 }
 
 fn convert_descriptor(

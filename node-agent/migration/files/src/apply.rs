@@ -112,11 +112,10 @@ impl<'a> RoundApplier<'a> {
         };
 
         let parent = open_parent(&mut self.parent, self.root, &remove.path)?;
-        // The model returns the inode only if this was its last path. The removal may be half of a
-        // rename, and a tmpfs never reuses an inode number. On a tmpfs, `remove_last` therefore
-        // moves the inode to a staging directory instead of deleting it.
-        let removed = if removed_inode.is_some() {
-            self.numbering.remove_last(parent, name)
+        // The removal may be half of a rename, whose new path must get the same inode number.
+        let was_last_path = removed_inode.is_some();
+        let removed = if was_last_path {
+            self.numbering.remove_keeping_inode_number(parent, name)
         } else {
             remove_node(parent, name)
         };

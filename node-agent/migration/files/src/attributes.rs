@@ -49,12 +49,15 @@ const TOTAL_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX / 2;
 /// Reads a file's extended attributes, sorted by name, except node-local ones such as SELinux
 /// labels. Returns `None` if they are too large to send; on tmpfs they can reach hundreds of
 /// megabytes.
-pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attribute>>, Errno> {
-    let entry = path(directory, name);
+pub(super) fn read(
+    directory: &OwnedFd,
+    file_name: &OsStr,
+) -> Result<Option<Vec<Attribute>>, Errno> {
+    let entry = proc_path(directory, file_name);
     let mut found = Vec::new();
     let mut total_bytes = 0;
     let mut value = Vec::new();
-    for name in names(&entry)? {
+    for name in transferable_names(&entry)? {
         value.clear();
         value.reserve(XATTR_BYTES_MAX);
         lgetxattr(&entry, name.as_slice(), spare_capacity(&mut value))?;
@@ -79,9 +82,13 @@ pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attri
 
 /// Replaces a file's extended attributes with `wanted`. Node-local ones, such as SELinux labels,
 /// are left unchanged.
-pub(super) fn write(directory: &OwnedFd, name: &OsStr, wanted: &[Attribute]) -> Result<(), Errno> {
-    let entry = path(directory, name);
-    for name in names(&entry)? {
+pub(super) fn write(
+    directory: &OwnedFd,
+    file_name: &OsStr,
+    wanted: &[Attribute],
+) -> Result<(), Errno> {
+    let entry = proc_path(directory, file_name);
+    for name in transferable_names(&entry)? {
         if wanted.iter().all(|attribute| attribute.name != name) {
             lremovexattr(&entry, name.as_slice())?;
         }
@@ -98,7 +105,7 @@ pub(super) fn is_local(name: &[u8]) -> bool {
     NODE_LOCAL_XATTRS.contains(&name)
 }
 
-fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
+fn transferable_names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
     let mut list = Vec::with_capacity(XATTR_BYTES_MAX);
     match llistxattr(entry, spare_capacity(&mut list)) {
         Ok(_) => {}
@@ -112,6 +119,6 @@ fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
 
 /// Builds a `/proc/self/fd` path to the file `name` in `directory`, because the xattr syscalls have
 /// no variants that take a directory descriptor.
-fn path(directory: &OwnedFd, name: &OsStr) -> PathBuf {
+fn proc_path(directory: &OwnedFd, name: &OsStr) -> PathBuf {
     Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name)
 }

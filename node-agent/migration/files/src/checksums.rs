@@ -77,7 +77,8 @@ fn add_entry(
             | OFlags::CLOEXEC;
         let file = File::from(openat(directory, name, flags, Mode::empty())?);
         let whole_file = 0..size(&stat);
-        sums.add_file(label, &file, whole_file, 0)?;
+        let position_in_item = 0;
+        sums.add_file(label, &file, whole_file, position_in_item)?;
     } else if kind == FileType::Symlink {
         let target = readlinkat(directory, name, Vec::new())?;
         sums.add_item(label, format!("a link to {}", target.as_bytes().escape_ascii()))?;

@@ -127,11 +127,13 @@ impl FileDiff<'_> {
     ) -> Result<Option<Vec<Range<u64>>>, Errno> {
         let mut pieces = Vec::new();
         let mut begin = data_start;
+        // A window is at most as long as a `Block` record.
         self.buffer.resize(BLOCK_BYTES, 0);
 
         while begin < window.end {
             let end = match seek(self.file, SeekFrom::Hole(begin)) {
                 Ok(end) => end.min(window.end),
+                // `begin` is now past the end of the file.
                 Err(Errno::NXIO) => return Ok(None),
                 Err(cause) => return Err(cause),
             };
@@ -195,6 +197,7 @@ impl FileDiff<'_> {
                 .map(|piece| (piece.start, &self.buffer[buffer_range(piece, window)]))
                 .collect();
 
+            // Holes need sending only if the target's copy has data that they must erase.
             let had_data = self.blocks.has_data(block_index);
             let has_changed = self.blocks.replace(block_index, &contents);
             if has_changed {

@@ -48,6 +48,7 @@ pub(super) fn create_node(
         EntryKind::BlockDevice => node(FileType::BlockDevice, device),
         EntryKind::Fifo => node(FileType::Fifo, 0),
         EntryKind::Socket => node(FileType::Socket, 0),
+        // A regular file has yet to be written, and gets its mode with the rest of its metadata.
         EntryKind::File => mknodat(parent, name, FileType::RegularFile, Mode::RUSR | Mode::WUSR, 0),
         EntryKind::HardLink | EntryKind::Unknown => Err(Errno::INVAL),
     };

@@ -31,7 +31,7 @@ pub enum TreeSendError {
     #[error("cannot transfer {path}: it is on a different file system")]
     OtherFileSystem { path: PathBuf },
     #[error("extended attributes of {path} exceed the size limit for a transfer")]
-    Attributes { path: PathBuf },
+    AttributesTooLarge { path: PathBuf },
     /// A file in a tmpfs had no name, or was being renamed, when files with higher numbers were
     /// sent.
     #[error("{path} appeared too late to keep its inode number; try again")]

@@ -141,8 +141,13 @@ impl Numbering {
         }
     }
 
-    /// Removes the last path of a file, or an empty directory.
-    pub(super) fn remove_last(&self, parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
+    /// Removes the last path of a file, or an empty directory. A tmpfs never reuses an inode
+    /// number, so there the inode is emptied and moved to the staging directory instead.
+    pub(super) fn remove_keeping_inode_number(
+        &self,
+        parent: &OwnedFd,
+        name: &OsStr,
+    ) -> Result<(), Errno> {
         let Self::Tmpfs { staging, .. } = self else { return remove_node(parent, name) };
         let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let open =

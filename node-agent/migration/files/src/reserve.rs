@@ -29,7 +29,7 @@ const SCANS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     inodes: HashSet<u64>,
-    pub(super) highest: u64,
+    pub(super) highest_reserved: u64,
 }
 
 impl Reservations {
@@ -46,11 +46,12 @@ impl Reservations {
         highest: u64,
         is_live: bool,
     ) -> Result<Vec<Entry>, TreeSendError> {
-        if highest <= self.highest {
+        if highest <= self.highest_reserved {
             return Ok(Vec::new());
         }
 
-        let mut search = Search { after: self.highest, up_to: highest, found: BTreeMap::new() };
+        let mut search =
+            Search { after: self.highest_reserved, up_to: highest, found: BTreeMap::new() };
         // Repeat until two scans in a row see the same change times on all directories, so that no
         // file was missed while being renamed. A frozen container needs only one scan.
         let mut previous_ctimes = None;
@@ -63,7 +64,7 @@ impl Reservations {
         }
 
         if let Some((highest_found, _)) = search.found.last_key_value() {
-            self.highest = *highest_found;
+            self.highest_reserved = *highest_found;
         }
         self.inodes.extend(search.found.keys());
         Ok(search.found.into_values().collect())

@@ -34,7 +34,7 @@ pub(super) struct RoundSender<'a, W> {
     pub(super) number: u32,
     /// Whether the container may still change the directory tree. If so, unreadable files are
     /// deferred to the next transfer round.
-    pub(super) live: bool,
+    pub(super) is_container_running: bool,
     /// Files with a ctime at or after this time changed so recently that they may change again
     /// without their timestamps changing.
     pub(super) settled_before: (i64, u64),
@@ -45,10 +45,10 @@ pub(super) struct RoundSender<'a, W> {
     /// can refer to.
     pub(super) link_targets: HashMap<u64, (NodeId, Vec<u8>)>,
     pub(super) out: FrameWriter<W>,
-    pub(super) parent: ParentCache,
+    pub(super) parent_cache: ParentCache,
     pub(super) buffer: Vec<u8>,
     pub(super) summary: FileRoundStats,
-    pub(super) reading: &'a mut FileReadStats,
+    pub(super) read_stats: &'a mut FileReadStats,
     /// Returns false when the file transfer round has run out of time.
     pub(super) should_continue: &'a dyn Fn() -> bool,
 }
@@ -99,7 +99,7 @@ impl<W: Write> RoundSender<'_, W> {
                 TreeSendError::Read { .. }
                 | TreeSendError::Changed { .. }
                 | TreeSendError::LateInode { .. },
-            ) if self.live => {
+            ) if self.is_container_running => {
                 self.summary.skipped += 1;
                 Ok(())
             }
@@ -159,7 +159,7 @@ impl<W: Write> RoundSender<'_, W> {
         let name = entry_name(path)?;
         let failed = |what| move |cause| read_error(what, path, cause);
         let directory = self
-            .parent
+            .parent_cache
             .open(self.root, path)
             .map_err(|cause| read_error("open directory", parent(path), cause))?;
         let (stat, file) = stat_and_open(directory, name, path)?;
@@ -180,7 +180,7 @@ impl<W: Write> RoundSender<'_, W> {
         let attributes =
             attributes::read(directory, name).map_err(failed("read the extended attributes of"))?;
         entry.attributes =
-            attributes.ok_or_else(|| TreeSendError::Attributes { path: path_of(path) })?;
+            attributes.ok_or_else(|| TreeSendError::AttributesTooLarge { path: path_of(path) })?;
 
         if file.is_none() {
             // Anything but a regular file isn't open, and its path may have been replaced since the
@@ -278,11 +278,14 @@ impl<W: Write> RoundSender<'_, W> {
     ) -> Result<NodeId, TreeSendError> {
         let data_bytes_before = self.summary.data_bytes;
         let exists_on_target = self.tree.node(found.path).is_some();
-        let sends_metadata_first = metadata == SendMetadata::Always;
-        if sends_metadata_first {
-            self.send_metadata(&found.entry)?;
-        }
-        let outcome = self.send_content(&found, &mut blocks, sends_metadata_first);
+        let is_metadata_sent = match metadata {
+            SendMetadata::Always => {
+                self.send_metadata(&found.entry)?;
+                true
+            }
+            SendMetadata::IfContentChanged => false,
+        };
+        let outcome = self.send_content(&found, &mut blocks, is_metadata_sent);
 
         // Record what was sent even if reading failed midway, so that the model still matches the
         // target node's copy. The error is returned afterwards.
@@ -300,7 +303,7 @@ impl<W: Write> RoundSender<'_, W> {
             Err(ContentError::Read(cause)) => return Err(read_error("read", found.path, cause)),
             Err(ContentError::Send(cause)) => return Err(cause.into()),
         }
-        self.check_unchanged(&found)?;
+        self.check_unchanged_if_frozen(&found)?;
         Ok(id)
     }
 
@@ -339,7 +342,7 @@ impl<W: Write> RoundSender<'_, W> {
         let Some(file) = &found.file else { return Ok(CompareOutcome::Complete) };
         let out = &mut self.out;
         let summary = &mut self.summary;
-        // `self.reading` measures only how fast files are read, so the time spent sending is
+        // `read_stats` measures only how fast files are read, so the time spent sending is
         // subtracted.
         let started = Instant::now();
         let mut send_time = Duration::ZERO;
@@ -367,16 +370,16 @@ impl<W: Write> RoundSender<'_, W> {
             FileDiff { file, size, blocks, buffer, should_continue: self.should_continue };
         let outcome = diff.send(&mut emit);
         if matches!(outcome, Ok(CompareOutcome::Complete)) {
-            self.reading.bytes = self.reading.bytes.saturating_add(size);
-            self.reading.took += started.elapsed().saturating_sub(send_time);
+            self.read_stats.bytes = self.read_stats.bytes.saturating_add(size);
+            self.read_stats.took += started.elapsed().saturating_sub(send_time);
         }
 
         outcome
     }
 
     /// If the container is frozen, fails if the file changed while it was being sent.
-    fn check_unchanged(&self, found: &SourceEntry<'_>) -> Result<(), TreeSendError> {
-        if self.live {
+    fn check_unchanged_if_frozen(&self, found: &SourceEntry<'_>) -> Result<(), TreeSendError> {
+        if self.is_container_running {
             return Ok(());
         }
 

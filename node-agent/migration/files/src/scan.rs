@@ -69,7 +69,7 @@ pub(super) struct TreeScan<'a> {
     pub(super) mapped: &'a MappedFiles,
     /// Whether the container may change the directory tree during the scan. If so, files that
     /// vanish are skipped.
-    pub(super) live: bool,
+    pub(super) is_container_running: bool,
     /// Sequence number of this directory scan. Each path found is marked with it, so that unmarked
     /// paths are known to be deleted.
     pub(super) generation: u32,
@@ -99,7 +99,9 @@ impl TreeScan<'_> {
                 Ok(()) => {}
                 // A running container may have removed or replaced the directory. Treat the entries
                 // that weren't seen as deleted.
-                Err(TreeSendError::Read { .. }) if self.live && !path.is_empty() => {
+                Err(TreeSendError::Read { .. })
+                    if self.is_container_running && !path.is_empty() =>
+                {
                     self.plan_removal_of_unseen(&path)
                 }
                 Err(error) => return Err(error),
@@ -227,7 +229,7 @@ impl TreeScan<'_> {
                 Err(TreeSendError::OtherFileSystem { path: path_of(path) })
             }
             Ok(stat) => Ok(Some(stat)),
-            Err(Errno::NOENT) if self.live => Ok(None),
+            Err(Errno::NOENT) if self.is_container_running => Ok(None),
             Err(cause) => Err(read_error("stat", path, cause)),
         }
     }

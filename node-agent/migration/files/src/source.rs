@@ -72,7 +72,7 @@ pub struct TreeSender {
     /// Number of completed file transfer rounds.
     rounds: u32,
     last_round_state: TreeState,
-    reading: FileReadStats,
+    read_stats: FileReadStats,
     poisoned: bool,
 }
 
@@ -106,7 +106,7 @@ impl TreeSender {
             scans: 0,
             rounds: 0,
             last_round_state: TreeState::Live,
-            reading: FileReadStats::default(),
+            read_stats: FileReadStats::default(),
             poisoned: false,
         }
     }
@@ -177,16 +177,16 @@ impl TreeSender {
             tree: &mut self.tree,
             stamps: &mut self.stamps,
             number: self.rounds,
-            live: state == TreeState::Live,
+            is_container_running: state == TreeState::Live,
             settled_before,
             mapped: &mapped,
             reservations: self.reservations.as_ref(),
             link_targets: plan.link_targets,
             out,
-            parent: ParentCache::default(),
+            parent_cache: ParentCache::default(),
             buffer: Vec::new(),
             summary: FileRoundStats::default(),
-            reading: &mut self.reading,
+            read_stats: &mut self.read_stats,
             should_continue,
         };
         // In reverse order, children are removed before their directories.
@@ -241,7 +241,7 @@ impl TreeSender {
     /// rounds.
     #[must_use]
     pub fn read_stats(&self) -> FileReadStats {
-        self.reading
+        self.read_stats
     }
 
     /// Estimates what a file transfer round would send now, from file metadata only.
@@ -256,9 +256,9 @@ impl TreeSender {
         let entries = (plan.send.len() + plan.remove.len()) as u64;
 
         let new_inodes = match &self.reservations {
-            Some(reservations) if self.root.tmpfs => {
-                plan.highest_inode.saturating_sub(reservations.highest.max(FIRST_CONTAINER_INODE))
-            }
+            Some(reservations) if self.root.tmpfs => plan
+                .highest_inode
+                .saturating_sub(reservations.highest_reserved.max(FIRST_CONTAINER_INODE)),
             _ => 0,
         };
 
@@ -309,7 +309,7 @@ impl TreeSender {
             suspects,
             new_links: BTreeSet::new(),
             mapped,
-            live: state == TreeState::Live,
+            is_container_running: state == TreeState::Live,
             generation: self.scans,
             plan: RoundPlan::default(),
             seen: PathUsage::default(),

@@ -186,7 +186,7 @@ impl CgroupTree {
     }
 
     /// Returns the cgroup of the container's init, relative to the container's.
-    pub fn of_init(&self) -> &Path {
+    pub fn init_cgroup(&self) -> &Path {
         self.0.iter().find(|one| one.processes.contains(&1)).map_or(Path::new(""), |one| &one.path)
     }
 
@@ -208,7 +208,7 @@ impl CgroupTree {
             arm_pressure_files(*pid).context("arm a pressure file")?;
         }
 
-        let init_cgroup = self.of_init();
+        let init_cgroup = self.init_cgroup();
         for subgroup in self.0.iter().filter(|subgroup| subgroup.path != init_cgroup) {
             for container_pid in &subgroup.processes {
                 // Removing the entry moves a process only once, however often the record lists it.
@@ -280,7 +280,7 @@ impl Subgroup {
         let dir = container_cgroup.join(&self.path);
         if !self.is_top() {
             fs::create_dir(&dir)?;
-            for name in names(&dir)? {
+            for name in dir_and_control_files(&dir)? {
                 let [user, group] = self.owners.get(&name).copied().unwrap_or_default();
                 chown(dir.join(name), Some(root_id + user), Some(root_id + group))?;
             }
@@ -331,7 +331,7 @@ fn settings(dir: &Path) -> BTreeMap<String, String> {
 
 fn owners(dir: &Path, root: u32) -> io::Result<BTreeMap<String, [u32; 2]>> {
     let mut owners = BTreeMap::new();
-    for name in names(dir)? {
+    for name in dir_and_control_files(dir)? {
         let file = fs::metadata(dir.join(&name))?;
         let ids = [file.uid(), file.gid()].map(|id| id.saturating_sub(root));
         owners.extend((ids != [0, 0]).then_some((name, ids)));
@@ -340,7 +340,7 @@ fn owners(dir: &Path, root: u32) -> io::Result<BTreeMap<String, [u32; 2]>> {
 }
 
 /// Lists `.` and a cgroup's control files.
-fn names(dir: &Path) -> io::Result<Vec<String>> {
+fn dir_and_control_files(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = vec![".".to_owned()];
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

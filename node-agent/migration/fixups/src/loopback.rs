@@ -58,7 +58,7 @@ const REPLY_BYTES_MAX: usize = 4096;
 /// # Errors
 /// Fails if the namespace cannot be entered or the kernel lacks nftables.
 pub fn block(namespace: OwnedFd) -> io::Result<()> {
-    NftSocket::of(namespace)?.apply(&create(RESTORE_TABLE, TableFlags::empty()))
+    NftSocket::of(namespace)?.apply(&encode_table_creation(RESTORE_TABLE, TableFlags::empty()))
 }
 
 /// Removes the nftables table with which [`block`] drops loopback TCP traffic. Idempotent.
@@ -91,7 +91,7 @@ impl LoopbackBlock {
         let table = "dray-dump";
         let closed = netlink::namespace_of(pid).and_then(NftSocket::of).and_then(|filter| {
             // The kernel deletes an owned table when the socket that created it is closed.
-            filter.apply(&create(table, TableFlags::Owner))?;
+            filter.apply(&encode_table_creation(table, TableFlags::Owner))?;
             Ok(Self { filter, table: Some(table) })
         });
         closed.map_err(|cause| {
@@ -164,7 +164,7 @@ impl Drop for NftSocket {
 
 /// Encodes the netlink messages that create the nftables table `table`, with the chain and the rule
 /// that the module's comment shows.
-fn create(table: &str, flags: TableFlags) -> Vec<u8> {
+fn encode_table_creation(table: &str, flags: TableFlags) -> Vec<u8> {
     let hook = vec![Hook::Number(HookNumber::Inet(InetHookNumber::LocalIn)), Hook::Priority(0)];
     let chain = ChainMessage {
         attributes: vec![

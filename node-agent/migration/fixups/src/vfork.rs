@@ -62,6 +62,7 @@ fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
     let started = Instant::now();
     loop {
         let unsettled = freeze_and_inspect(freezer)?;
+        // Threads get longer to leave the vDSO than vfork children get to call execve(2).
         let timeout = if unsettled.in_vdso.is_empty() { EXEC_TIMEOUT } else { VDSO_TIMEOUT };
         if !unsettled.needs_thaw() || started.elapsed() > timeout {
             return Ok(());

@@ -60,7 +60,11 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
 /// # Errors
 /// Fails if the watches, `root` or a part of a layer can't be read. Processes, descriptors and
 /// files that vanish meanwhile are skipped.
-pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec<PathBuf>> {
+pub fn dangling_symlinks(
+    root: &Path,
+    layers: &[PathBuf],
+    pids: &[i32],
+) -> io::Result<Vec<PathBuf>> {
     let overlay_device = fdinfo_device(stat(root)?.st_dev);
     let mut watched = BTreeSet::new();
     for &pid in pids {
@@ -311,7 +315,7 @@ mod tests {
 
         let exited = i32::MAX;
         let pids = [exited, std::process::id().cast_signed()];
-        let mut found = dangling(dir.path(), &[dir.path().to_owned()], &pids).unwrap();
+        let mut found = dangling_symlinks(dir.path(), &[dir.path().to_owned()], &pids).unwrap();
         found.sort();
         assert_eq!(found, [Path::new("/broken"), Path::new("/loop")]);
     }

@@ -42,7 +42,7 @@ use dray_fixups::{cgroups, chroot, terminals, vfork};
 use dray_process::freezer::{Freezer, FreezerError};
 use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
-pub use frozen::{inspect_frozen, inspect_seized};
+pub use frozen::{inspect_cgroups_and_zombies, inspect_frozen};
 pub use hidden::wait_for_aio;
 pub use memory_limit::{anonymous_bytes, check_memory_limit, copy_fits};
 pub use multi_container::{find_shared_open_file, have_unix_connection};
@@ -182,12 +182,12 @@ fn scan_repeatedly(
 
 /// Builds the preflight report from a container's facts: its blockers, and the sizes that the
 /// target must have capacity for.
-fn build_report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
-    let mut blockers = evaluate::find_blockers(facts, mounts);
+fn build_report(facts: &ContainerFacts, provided_mounts: &[PathBuf]) -> PreflightReport {
+    let mut blockers = evaluate::find_blockers(facts, provided_mounts);
     let living_pids = || facts.processes.iter().map(|process| process.pid);
     let zombies = zombies::children_of(living_pids());
     blockers.extend(zombies::unrestorable(&zombies, living_pids()));
-    blockers.extend(zombies::in_chroot(facts.init.pid, || !zombies.is_empty()));
+    blockers.extend(zombies::chroot_blocker(facts.init.pid, || !zombies.is_empty()));
     blockers.extend(terminal_blockers(&facts.processes));
     blockers.extend(facts.processes.iter().flat_map(hidden::blockers));
 
@@ -263,16 +263,16 @@ fn gather_quick_facts(
         processes,
         init: init_facts,
         unsupported_root: chroot::unsupported_root(init).map_err(failed)?,
-        sharing: vfork::sharing_permanently(&pids),
+        address_space_sharers: vfork::sharing_permanently(&pids),
         mounts: facts::mounts(init).map_err(failed)?,
-        unix: diag::unix_sockets(init).map_err(failed)?,
+        unix_sockets: diag::unix_sockets(init).map_err(failed)?,
         multicast_groups: facts::multicast_groups(init),
         cgroup_setting: cgroups::unsupported(freezer).map_err(failed)?,
         half_open: BTreeSet::new(),
         closed_peer_inodes: BTreeSet::new(),
-        waiting: Vec::new(),
+        stalled_listeners: Vec::new(),
         locks: Vec::new(),
-        over_limit: check_memory_limit(init, freezer).map_err(failed)?,
+        memory_limit_blocker: check_memory_limit(init, freezer).map_err(failed)?,
     })
 }
 
@@ -293,7 +293,7 @@ fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     facts.half_open = diag::half_open_ports(init)?;
     let handshakes = diag::pending_sockets(init)?;
     facts.closed_peer_inodes = handshakes.closed_peer_inodes;
-    facts.waiting = stalled_listeners(init, handshakes.waiting)?;
+    facts.stalled_listeners = stalled_listeners(init, handshakes.waiting)?;
 
     Ok(())
 }

@@ -28,7 +28,8 @@ pub(crate) struct ProcDir {
 impl ProcDir {
     /// The placeholder that [`ProcDir::link`] returns for a deleted file.
     pub(crate) const DELETED: &str = "a deleted file";
-    /// The placeholder that [`ProcDir::mapped`] returns for a deleted name of a file with others.
+    /// The placeholder that [`ProcDir::describe_mapped_file`] returns for a deleted name of a file
+    /// with others.
     pub(crate) const DELETED_LINK: &str = "a deleted hard link";
 
     /// Opens the `/proc` directory of a process or thread.
@@ -73,7 +74,7 @@ impl ProcDir {
     /// Like [`ProcDir::link`], but describes a memory-mapped file with several hard links by its
     /// size instead of its path. The path may change in a restore, because CRIU maps all hard links
     /// of a file, such as the busybox applets, under one name.
-    pub(crate) fn mapped(&self, name: &str) -> io::Result<(String, Stat)> {
+    pub(crate) fn describe_mapped_file(&self, name: &str) -> io::Result<(String, Stat)> {
         let path = self.link(name)?;
         let stat = self.stat(name)?;
 

@@ -43,7 +43,7 @@ use std::path::Path;
 
 use container::{Container, Side};
 use contents::ContentChecksums;
-pub use contents::has_contents;
+pub use contents::has_content_checksums;
 use dray_criu::image_file::ImagePatchError;
 use dray_process::freezer::Freezer;
 use dray_process::threads::{BackgroundJob, THIS_THREAD, raise_priority};
@@ -116,9 +116,9 @@ impl EarlyInspection {
         }))
     }
 
-    /// Continues the recording that [`Self::start`] has begun with the memory mappings. Records the
-    /// threads before it returns, because CRIU's dump will disturb them, and the rest of the
-    /// container's state in the background. CRIU must have stopped all threads.
+    /// Records what [`Self::start`] has left out, which is everything but the memory mappings. The
+    /// threads are recorded before this returns, because CRIU's dump will disturb them, and the
+    /// rest in the background. CRIU must have stopped all threads.
     ///
     /// # Errors
     /// Returns `Inspect` if the container can't be read, and `Snapshot` if its checksums can't be
@@ -172,7 +172,7 @@ impl PendingSnapshot {
 pub struct RestoreVerifier {
     expected: Snapshot,
     container: Container,
-    early: Option<BackgroundJob<Inspection>>,
+    early_inspection: Option<BackgroundJob<Inspection>>,
 }
 
 /// Reads the verification snapshot (the process state recorded on the source node) on a background
@@ -217,7 +217,7 @@ impl SnapshotLoader {
         // If init had called chroot(2), repeat that last, because the steps above need init to see
         // the whole file system.
         root::restore(&expected, &container).map_err(VerifyError::Reapply)?;
-        Ok(RestoreVerifier { expected, container, early: None })
+        Ok(RestoreVerifier { expected, container, early_inspection: None })
     }
 }
 
@@ -228,7 +228,7 @@ impl RestoreVerifier {
         if verify != VerifyMode::Security {
             let container = self.container.clone();
             let process_fds = inspect::expected_fds(&self.expected, &self.container);
-            self.early = Some(BackgroundJob::spawn(move || {
+            self.early_inspection = Some(BackgroundJob::spawn(move || {
                 Inspection::of_mappings(&container)?.record_processes(&container, &process_fds)
             }));
         }
@@ -246,7 +246,7 @@ impl RestoreVerifier {
         spec: &RestoreSpec,
         added_restrictions: &BTreeSet<AddedRestriction>,
     ) -> Result<(), VerifyError> {
-        let early = self.early.take();
+        let early_inspection = self.early_inspection.take();
         let Self { expected, container, .. } = &*self;
 
         if let Some(security) = &spec.security_context
@@ -267,18 +267,28 @@ impl RestoreVerifier {
             reapply::ReapplyErrors::new()
         };
 
-        // This mode skips the comparison of process state.
         if spec.verify == VerifyMode::Security {
             return Ok(());
         }
+        self.compare_state(early_inspection, spec, added_restrictions, &reapply_errors)
+    }
 
+    /// Fails if the container's state differs from the original's in a way that isn't excused.
+    fn compare_state(
+        &self,
+        early_inspection: Option<BackgroundJob<Inspection>>,
+        spec: &RestoreSpec,
+        added_restrictions: &BTreeSet<AddedRestriction>,
+        reapply_errors: &reapply::ReapplyErrors,
+    ) -> Result<(), VerifyError> {
+        let Self { expected, container, .. } = self;
         let is_unwanted = |difference: &Difference<'_>| {
             !is_excused(difference, expected, spec, added_restrictions)
         };
 
         // Fast path: use the inspection that `start_early_inspection` began in the background while
         // CRIU was finishing. If that shows no difference, the container needn't be read again.
-        if let Some(early) = early
+        if let Some(early) = early_inspection
             && let Ok(actual) = complete_inspection(early, container)
             && !expected.missing_from(&actual).any(|difference| is_unwanted(&difference))
         {
@@ -292,7 +302,7 @@ impl RestoreVerifier {
         if differences.is_empty() {
             Ok(())
         } else {
-            Err(VerifyError::Changed(summary(expected, &differences, &reapply_errors)))
+            Err(VerifyError::Changed(summary(expected, &differences, reapply_errors)))
         }
     }
 }

@@ -121,7 +121,7 @@ pub struct MemoryScan {
     /// Container PIDs of processes from the previous dirty-page scan whose memory Dray no longer
     /// transfers, usually because they exited.
     pub exited: Vec<u32>,
-    /// The memfds that Dray transfers itself. [`DirtyPageTracker::compare`] fills this in.
+    /// The memfds that Dray transfers itself. [`DirtyPageTracker::complete_scan`] fills this in.
     pub memfds: Vec<MemfdScan>,
     /// Time spent comparing shared memory to find its changed pages. The final scan takes equally
     /// long for this while the container is frozen.

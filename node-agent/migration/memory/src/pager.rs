@@ -268,7 +268,8 @@ fn attach<'a>(
     });
     let processes = results.into_iter().collect::<Result<Vec<Attached>, AttachError>>()?;
 
-    // Some pages won't fault, so they must be fetched and written eagerly, before anything runs.
+    // A page won't fault if it exists already, or if its mapping isn't registered. Such pages must
+    // be fetched and written eagerly, before anything runs.
     let mut eager_extents = Vec::new();
     for process in &processes {
         eager_extents.extend(process.eager_extents());

@@ -85,6 +85,12 @@ impl Container {
             .collect()
     }
 
+    /// Finds a process by its PID inside the container.
+    pub(crate) fn by_container_pid(&self, id: Id) -> Option<&Process> {
+        self.0.get(&id)
+    }
+
+    /// Finds a process by its PID on the host.
     pub(crate) fn by_pid(&self, pid: i32) -> Option<&Process> {
         self.0.values().find(|process| process.pid == pid)
     }
@@ -134,8 +140,8 @@ impl Process {
 
         let signal_struct = leader.task.follow("signal", "signal_struct")?;
         let pid_addresses = words(signal_struct.bytes("pids")?);
-        let (session_pid, session) = namespace.translate(pid_addresses[SESSION])?;
-        let (_, group) = namespace.translate(pid_addresses[GROUP])?;
+        let (session_pid, session) = namespace.host_and_container_ids(pid_addresses[SESSION])?;
+        let (_, group) = namespace.host_and_container_ids(pid_addresses[GROUP])?;
 
         Ok(Self {
             id: leader.id,
@@ -170,12 +176,12 @@ impl PidNamespace {
     }
 
     pub(crate) fn ids_of(self, task: &KernelStruct) -> io::Result<(i32, Id)> {
-        self.translate(task.get("thread_pid")?)
+        self.host_and_container_ids(task.get("thread_pid")?)
     }
 
     /// Returns the numbers of a `struct pid` on the host and in the container, or zeros for an
     /// outsider.
-    fn translate(self, address: u64) -> io::Result<(i32, Id)> {
+    fn host_and_container_ids(self, address: u64) -> io::Result<(i32, Id)> {
         const UPID_BYTES: u64 = 16;
 
         let pid = KernelStruct::read("pid", address)?;

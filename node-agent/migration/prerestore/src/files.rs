@@ -197,7 +197,7 @@ impl Files {
         for (id, file) in self.open.iter().enumerate() {
             let fd = tables.switch_to_home(id);
             activation.switch_to(tables.script.thread());
-            file.activate(fd, tables.lowest_free(), &mut activation)?;
+            file.activate(fd, tables.lowest_free_fd(), &mut activation)?;
         }
         // Closing any descriptor of a file would release its locks, so they come last.
         for lock in &self.locks {
@@ -256,14 +256,14 @@ impl Files {
             Object::Event(event) => tables.open(|fd, script| event.create(fd, now, script))?,
             Object::Inotify(_) => tables.open(Inotify::create)?,
             Object::Pidfd(process) => {
-                let fd = tables.next_fd();
+                let fd = tables.reserve_next_fd();
                 call!(tables.script, pidfd_open(*process, 0)).returning(fd);
                 fd
             }
             Object::Epoll(_) => tables.open(Epoll::create)?,
             Object::Inet(socket) => {
-                let fd = tables.next_fd();
-                socket.create(fd, tables.lowest_free(), tables.script)?;
+                let fd = tables.reserve_next_fd();
+                socket.create(fd, tables.lowest_free_fd(), tables.script)?;
                 fd
             }
             // A Unix socket may be created by another process, so it installs itself.

@@ -131,7 +131,7 @@ impl Listing {
     }
 
     /// Fails if a mapping was left out.
-    pub(crate) fn complete(mut self) -> Result<Self> {
+    pub(crate) fn require_none_left_out(mut self) -> Result<Self> {
         self.problem.take().map_or(Ok(self), Err)
     }
 
@@ -156,10 +156,12 @@ impl Listing {
         }
 
         // `vma.path` is the address of the mapped file's dentry, or zero for anonymous memory.
-        let backing = if vma.path != 0 {
+        let dentry = vma.path;
+        let has_file = dentry != 0;
+        let backing = if has_file {
             // The resolver caches files by mount and dentry. A mapping doesn't show its file's
             // mount, so zero stands in for it.
-            let mount_and_dentry = [0, vma.path];
+            let mount_and_dentry = [0, dentry];
             let linked = resolver.resolve(mount_and_dentry, || map_files_path(pid, span))?;
             if matches!(linked, Linked::AioRing) {
                 self.aio_rings.push(span);
@@ -180,10 +182,11 @@ impl Listing {
         self.may_have_guards |= vma.flags & MAY_HAVE_GUARDS != 0;
         let advice = advice_flags(&vma, resolver.spec.tracking)?;
         if advice != 0 {
+            // The protection tells the restore whether mlock2(2) can fault the pages in.
             self.advice.push((span, advice | (vma.flags & PROTECTION)));
         }
 
-        let offset = if vma.path == 0 { 0 } else { vma.offset_pages.wrapping_mul(PAGE_BYTES) };
+        let offset = if has_file { vma.offset_pages.wrapping_mul(PAGE_BYTES) } else { 0 };
         let mapping = Mapping { span, flags: vma.flags & SET_BY_MMAP, backing, offset };
         if mapping.is_late() {
             self.late.push(mapping);
@@ -207,7 +210,7 @@ fn file_backing(vma: &Vma, linked: Linked, spec: &SourceSpec) -> Result<Backing>
         Linked::SystemV { id } => Ok(Backing::SystemV { id }),
         other => {
             // The copy maps the file by its path, which must still lead to the same bytes.
-            let file = other.named()?;
+            let file = other.require_named()?;
             if !file.is_in_image {
                 let is_stale = is_overwritten(vma, file.path(), &spec.container, &spec.upper_dir)?;
                 require(!is_stale, unsupported(vma))?;

@@ -114,8 +114,11 @@ impl Resolver {
 
     /// Returns the files that have been found, and that the target gets from the source.
     pub(crate) fn transferred_files(&self) -> Vec<Arc<NamedFile>> {
-        let files =
-            self.known().values().flat_map(|linked| linked.clone().named()).collect::<Vec<_>>();
+        let files = self
+            .known()
+            .values()
+            .flat_map(|linked| linked.clone().require_named())
+            .collect::<Vec<_>>();
         files.into_iter().filter(|file| !file.is_in_image).collect()
     }
 
@@ -211,7 +214,8 @@ impl Resolver {
 }
 
 impl Linked {
-    pub(crate) fn named(self) -> Result<Arc<NamedFile>> {
+    /// Fails unless the file can be opened by a path.
+    pub(crate) fn require_named(self) -> Result<Arc<NamedFile>> {
         match self {
             Self::Named(file) => Ok(file),
             other => Err(other.unsupported().into()),

@@ -107,11 +107,12 @@ impl Settings {
 
         let program = Program::read(process, resolver)?;
         // The resolver follows a `/proc` link to its file, and caches the result by the kernel's
-        // mount and dentry pointers. `named` fails unless the file can be opened by a path.
+        // mount and dentry pointers.
         let root_key = [fs.get("root.mnt")?, fs.get("root.dentry")?];
-        let root = resolver.resolve(root_key, || process.proc_path("root"))?.named()?;
+        let root = resolver.resolve(root_key, || process.proc_path("root"))?.require_named()?;
         let cwd_key = [fs.get("pwd.mnt")?, fs.get("pwd.dentry")?];
-        let working_dir = resolver.resolve(cwd_key, || process.proc_path("cwd"))?.named()?;
+        let working_dir =
+            resolver.resolve(cwd_key, || process.proc_path("cwd"))?.require_named()?;
 
         Ok(Self {
             program,
@@ -191,6 +192,7 @@ impl Settings {
 }
 
 impl Program {
+    /// Reads the process's executable and the settings of its address space (`mm_struct`).
     fn read(process: &Process, resolver: &Resolver) -> Result<Self> {
         let task = process.task();
         let mm = task.follow("mm", "mm_struct")?;
@@ -209,7 +211,7 @@ impl Program {
         // The resolver caches the target of a `/proc` link by the kernel's mount and dentry
         // pointers.
         let exe_key = [file.get("f_path.mnt")?, file.get("f_path.dentry")?];
-        let executable = resolver.resolve(exe_key, || process.proc_path("exe"))?.named()?;
+        let executable = resolver.resolve(exe_key, || process.proc_path("exe"))?.require_named()?;
 
         Ok(Self {
             executable,
@@ -263,7 +265,7 @@ pub(crate) fn auxiliary_vector(mm: &KernelStruct) -> Result<Vec<[u64; 2]>> {
 }
 
 fn is_dumpable(task: &KernelStruct, mm_flags: u64) -> Result<bool> {
-    let mode = if task.has("exec_state") {
+    let mode = if task.has_member("exec_state") {
         task.follow("exec_state", "task_exec_state")?.get("dumpable")?
     } else {
         mm_flags & 0b11

@@ -44,7 +44,7 @@ pub(crate) enum Step {
     Exited,
     /// The thread's calls since the last other step run beside those of other processes. A series
     /// of these must begin and end with a `Barrier`, and name each process once.
-    InBackground,
+    RunPrecedingInBackground,
     /// Waits for all earlier calls.
     Barrier,
     /// A call that is made only if the preceding one has returned zero.

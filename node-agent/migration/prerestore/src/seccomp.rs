@@ -66,7 +66,7 @@ impl Filters {
 
 impl Filter {
     fn read(filter: &KernelStruct) -> Result<Self> {
-        let has_new_flag = filter.has("kill_in_place") && filter.is_set("kill_in_place")?;
+        let has_new_flag = filter.has_member("kill_in_place") && filter.is_set("kill_in_place")?;
         require(!filter.is_set("notif")? && !has_new_flag, Unsupported::Seccomp)?;
 
         let original = filter.follow("prog", "bpf_prog")?.follow("orig_prog", "sock_fprog_kern")?;

@@ -153,7 +153,8 @@ impl State {
         )?;
 
         for (id, process) in &self.processes {
-            // The state lists the main thread first, and the tree lists only the others.
+            // The state lists the main thread first, and the tree lists only the others. The
+            // lengths are compared too, because the set would hide a thread that is listed twice.
             let mut ids = process.threads.iter().map(|(thread, _)| thread.id);
             let is_same = ids.next() == Some(*id)
                 && ids.len() == tree[id].threads.len()
@@ -225,7 +226,7 @@ impl State {
             }
 
             process.settings.restore_before_files(script)?;
-            script.push(Step::InBackground);
+            script.push(Step::RunPrecedingInBackground);
         }
         script.push(Step::Barrier);
 
@@ -256,7 +257,7 @@ impl ProcessState {
         }
         self.settings.restore_after_threads(script);
         call!(script, munmap(STUB.start, STUB.bytes()));
-        script.push(Step::InBackground);
+        script.push(Step::RunPrecedingInBackground);
         Ok(())
     }
 }

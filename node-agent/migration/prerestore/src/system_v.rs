@@ -32,9 +32,9 @@ pub(crate) struct Segment {
 
 /// The segments of a task that none of its containers has claimed yet: lines of
 /// `/proc/sysvipc/shm`, by ID.
-pub(crate) struct Unclaimed(BTreeMap<i32, String>);
+pub(crate) struct UnclaimedSegments(BTreeMap<i32, String>);
 
-impl Unclaimed {
+impl UnclaimedSegments {
     /// Lists the shared memory segments in the IPC namespace of `init`. Fails if the namespace has
     /// semaphores or message queues.
     pub(crate) fn read(init: &Process) -> Result<Self> {
@@ -69,7 +69,7 @@ impl Unclaimed {
     }
 
     /// Takes the segments of a container. `mappings` are the late mappings of all its processes.
-    pub(crate) fn claim(
+    pub(crate) fn take_attached(
         &mut self,
         mappings: &[(i32, &Mapping)],
         spec: &SourceSpec,

@@ -91,7 +91,7 @@ impl Target {
     }
 
     /// Returns the host's PID of each container's init.
-    pub fn inits(&self) -> BTreeMap<ContainerNumber, i32> {
+    pub fn init_pids(&self) -> BTreeMap<ContainerNumber, i32> {
         self.containers.iter().map(|(number, copy)| (*number, copy.blank.pid)).collect()
     }
 
@@ -162,7 +162,7 @@ impl ContainerCopy {
         let init = blank.pid;
         let sandbox = blank.sandbox.clone();
         let mut tracer = Tracer::attach(init)?;
-        let limits = limits_of(init, &sandbox)?;
+        let limits = limits_for_copy(init, &sandbox)?;
 
         let mut script = Script::default();
         script.switch_to(INIT);
@@ -173,6 +173,7 @@ impl ContainerCopy {
         // Enter a new time namespace with these offsets.
         clock_offsets.enter(&mut script);
         credentials::confine(&sandbox, last_capability()?, &mut script);
+        // This is the only one of `limits` that differs from what init has inherited.
         call!(script, setrlimit(OPEN_FILES, limits[OPEN_FILES]));
         // With transparent huge pages, writing a single page could allocate 2 MiB.
         call!(script, prctl(libc::PR_SET_THP_DISABLE, 1));
@@ -267,7 +268,9 @@ fn unmap_all_but_vdso(init: i32, script: &mut Script) -> Result<Vec<Span>> {
     Ok(vdso)
 }
 
-fn limits_of(init: i32, sandbox: &RestoreSecurityContext) -> io::Result<Limits> {
+/// Returns the resource limits that `init` has inherited, but with as many open files as both its
+/// hard limit and the sandbox allow.
+fn limits_for_copy(init: i32, sandbox: &RestoreSecurityContext) -> io::Result<Limits> {
     let mut limits = Limits::default();
     for (resource, limit) in (0..).zip(&mut limits) {
         *limit = sched::limit(init, resource, None)?;

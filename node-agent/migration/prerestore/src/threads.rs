@@ -26,9 +26,9 @@ const NO_NEW_PRIVILEGES: u64 = 1;
 const SPECULATION_CONTROLS: u64 = 0b1111 << 3;
 
 /// `PER_LINUX32` and `UNAME26`, the personalities that the sandbox allows.
-const PERSONALITIES: u32 = 0x2_0008;
+const SUPPORTED_PERSONALITY_FLAGS: u32 = 0x2_0008;
 
-const POLICIES: [i32; 3] = [libc::SCHED_OTHER, libc::SCHED_BATCH, libc::SCHED_IDLE];
+const SUPPORTED_POLICIES: [i32; 3] = [libc::SCHED_OTHER, libc::SCHED_BATCH, libc::SCHED_IDLE];
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ThreadState {
@@ -71,11 +71,11 @@ impl ThreadState {
         // The copy doesn't get the settings of `PR_SET_SPECULATION_CTRL`.
         require(flags & SPECULATION_CONTROLS == 0, Unsupported::Scheduling)?;
         let personality = task.get("personality")?;
-        require(personality & !PERSONALITIES == 0, Unsupported::Sandbox)?;
+        require(personality & !SUPPORTED_PERSONALITY_FLAGS == 0, Unsupported::Sandbox)?;
         // Refuse a thread in a login session. Outside of one, `loginuid` is -1, which maps to no
         // user of the container, so reading it fails.
         let is_logged_in =
-            task.has("loginuid") && spec.read_id_in_container(task, "loginuid").is_ok();
+            task.has_member("loginuid") && spec.read_id_in_container(task, "loginuid").is_ok();
         require(!is_logged_in, Unsupported::Login)?;
 
         Ok(Self {
@@ -112,7 +112,7 @@ impl ThreadState {
         call!(script, set_tid_address(self.tid_address));
         let [robust_list_head, robust_list_bytes] = self.robust_list;
         call!(script, set_robust_list(robust_list_head, robust_list_bytes));
-        call!(script, personality(self.personality & PERSONALITIES));
+        call!(script, personality(self.personality & SUPPORTED_PERSONALITY_FLAGS));
         let [_, _, signal_stack_bytes] = self.signal_stack;
         if signal_stack_bytes > 0 {
             call!(script, sigaltstack(self.signal_stack, 0));
@@ -139,7 +139,7 @@ impl Scheduling {
         const PRIORITY_OF_NICE_0: i32 = 120;
 
         let policy = task.get("policy")?;
-        require(POLICIES.contains(&policy), Unsupported::Scheduling)?;
+        require(SUPPORTED_POLICIES.contains(&policy), Unsupported::Scheduling)?;
         let reset = if task.is_set("sched_reset_on_fork")? { libc::SCHED_RESET_ON_FORK } else { 0 };
         let cpus = sched_getaffinity(Pid::from_raw(*tid))?;
         let is_pinned = cpus != sched_getaffinity(None)?;
@@ -160,14 +160,14 @@ impl Scheduling {
         const THIS_THREAD: i32 = 0;
 
         require(
-            POLICIES.contains(&(self.policy & !libc::SCHED_RESET_ON_FORK)),
+            SUPPORTED_POLICIES.contains(&(self.policy & !libc::SCHED_RESET_ON_FORK)),
             Error::Invalid("scheduling policy"),
         )?;
 
         call!(script, setpriority(libc::PRIO_PROCESS, THIS_THREAD, self.nice));
         call!(script, prctl(libc::PR_SET_TIMERSLACK, self.timer_slack_ns));
         if self.policy != libc::SCHED_OTHER {
-            // The array is a `sched_param`. Its priority is zero for all of `POLICIES`.
+            // The array is a `sched_param`. Its priority is zero for all of `SUPPORTED_POLICIES`.
             call!(script, sched_setscheduler(THIS_THREAD, self.policy, [0_u32]));
         }
         if let Some(priority) = self.io_priority {

@@ -47,7 +47,7 @@ impl Origin {
         if node.session == id || node.inherits_session(existing) {
             return Self::Parent;
         }
-        let sibling = existing.iter().find(|(_, other)| other.has_place_of(node));
+        let sibling = existing.iter().find(|(_, other)| other.has_same_parent_and_session(node));
         sibling.map_or(Self::FormerLeader, |(id, _)| Self::Sibling(*id))
     }
 
@@ -85,7 +85,7 @@ impl Node {
         tree.get(&self.parent).is_some_and(|parent| parent.session == self.session)
     }
 
-    fn has_place_of(&self, other: &Self) -> bool {
+    fn has_same_parent_and_session(&self, other: &Self) -> bool {
         (self.parent, self.parent_thread, self.session)
             == (other.parent, other.parent_thread, other.session)
     }
@@ -132,7 +132,7 @@ fn recreatable_children(tree: &Tree<'_>) -> BTreeMap<Id, Vec<Id>> {
             let founder = founders.entry(node.session).or_insert(node);
             // The founder can fork only processes that have its own parent and session. A session
             // leader is its own founder, and so always passes.
-            if !founder.has_place_of(node) {
+            if !founder.has_same_parent_and_session(node) {
                 continue;
             }
         }
@@ -152,7 +152,11 @@ pub(crate) fn plan_exits(have: &Tree<'_>, want: &Tree<'_>) -> Vec<(Id, Id)> {
         let blocks_leader =
             old.session != id && want.contains_key(&old.session) && !kept.contains(&old.session);
         match want.get(&id) {
-            Some(new) if kept.contains(&old.parent) && old.has_place_of(new) && !blocks_leader => {
+            Some(new)
+                if kept.contains(&old.parent)
+                    && old.has_same_parent_and_session(new)
+                    && !blocks_leader =>
+            {
                 kept.insert(id);
                 exits.extend(old.threads.difference(&new.threads).map(|thread| (id, *thread)));
             }

@@ -38,7 +38,7 @@ pub(crate) struct SmallFile {
 }
 
 /// Fails if the file is large, or the container couldn't create another like it.
-pub(crate) fn check(file: &UnnamedFile, spec: &SourceSpec) -> Result<()> {
+pub(crate) fn check_recreatable(file: &UnnamedFile, spec: &SourceSpec) -> Result<()> {
     let bytes = file.metadata.blocks() * 512;
     require(bytes <= BYTES_MAX, Unsupported::Size)?;
     let Some(directory) = &file.directory else { return Ok(()) };
@@ -53,7 +53,7 @@ impl SmallFile {
     /// Reads a small file's content and metadata. Fails if it is too large or has extended
     /// attributes.
     pub(crate) fn read(original: &UnnamedFile, spec: &SourceSpec) -> Result<Self> {
-        check(original, spec)?;
+        check_recreatable(original, spec)?;
         let file = original.open()?;
         let metadata = file.metadata()?;
         let xattr_list_bytes = rustix::fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0);
@@ -134,7 +134,8 @@ fn read_extents(file: &std::fs::File, size_bytes: u64) -> io::Result<Vec<(u64, B
     let mut extents = Vec::new();
     let mut total_bytes = 0;
     for_each_extent(file, 0..size_bytes, |extent| {
-        // `check` has counted only allocated blocks, but some file systems report holes as data.
+        // `check_recreatable` has counted only allocated blocks, but some file systems report holes
+        // as data.
         total_bytes += extent.end - extent.start;
         if total_bytes > BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());

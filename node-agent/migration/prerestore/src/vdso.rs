@@ -165,8 +165,9 @@ impl Replacement {
     }
 }
 
-/// Returns the addresses of the proxies that lead from `address` to the `real` vDSO, by following
-/// the jumps of `clock_gettime`. There may be several, because CRIU adds one for each new kernel.
+/// Returns the address ranges of the proxies that lead to the `real` vDSO, by following the jumps
+/// of `clock_gettime`. `address` is where the process believes its vDSO to be (`AT_SYSINFO_EHDR`).
+/// There may be several proxies, because CRIU adds one for each new kernel.
 fn follow_proxies(
     pid: i32,
     listing: &Listing,

@@ -14,7 +14,7 @@ use dray_fixups::cgroups::{self, CgroupTree};
 use dray_fixups::locks::held_locks;
 use dray_fixups::{chroot, sockets, terminals, vdso, vfork, waits};
 use dray_inspect::manifest::DumpManifest;
-use dray_inspect::preflight::inspect_seized;
+use dray_inspect::preflight::inspect_cgroups_and_zombies;
 use dray_inspect::spec::DumpSpec;
 use dray_inspect::verify::EarlyInspection;
 use dray_linux::error::OsContext;
@@ -103,7 +103,7 @@ impl ContainerDump {
         // At this hook the threads are stopped, and CRIU hasn't changed their registers yet. So
         // this is the last chance to read the registers, and to mark interrupted system calls to be
         // repeated instead of failing with `EINTR`.
-        self.repeat_checks()?;
+        self.recheck_seized_container()?;
         let handler_returns = handler_search.join().context("search for signal handlers")?;
         waits::repeat_interrupted(self.criu_pid(), &self.spec.freezer)
             .context("preserve interrupted system calls")?;
@@ -114,6 +114,7 @@ impl ContainerDump {
         let pending_snapshot = inspection.finish(&self.spec).map_err(refused)?;
         let mut snapshot_time = started.elapsed();
 
+        // The exclusion takes effect, or fails, while CRIU runs, so its flag is read at the end.
         let is_memory_excluded = self.hide_from_criu(excluded)?;
         self.run_until(&CriuEvent::PostDump)?;
 
@@ -155,9 +156,9 @@ impl ContainerDump {
     }
 
     /// Repeats the checks that the container could have undone since the freeze.
-    fn repeat_checks(&self) -> Result<(), DumpError> {
+    fn recheck_seized_container(&self) -> Result<(), DumpError> {
         let DumpSpec { init, freezer, .. } = &self.spec;
-        if let Some(blocker) = inspect_seized(*init, freezer).map_err(refused)? {
+        if let Some(blocker) = inspect_cgroups_and_zombies(*init, freezer).map_err(refused)? {
             return Err(HookRefusal::because(blocker.to_string()).into());
         }
         if cgroups::is_delegated(freezer) {

@@ -43,9 +43,10 @@ pub(super) fn hand_over(
             .find(|candidate| candidate.path == *mount)
             .map_or(&spec.root, |candidate| &candidate.source);
 
-        let name = origin.stand_in();
+        let temporary_name = origin.temporary_name();
         let id = [origin.device, origin.inode];
-        let file = mount_on_node.join(&name);
+        let file = mount_on_node.join(&temporary_name);
+        let path_in_container = mount.join(&temporary_name);
 
         // A file can have several ghosts: CRIU makes one for each use if the inode number has more
         // than 32 bits.
@@ -55,8 +56,8 @@ pub(super) fn hand_over(
             let Some(size) = ghost.size else { continue };
             apply_ghost_attributes(&file, ghost, size, spec)
                 .context("set the size, owner and times of a deleted file")?;
-            for suffix in ghosts::use_stand_ins(&spec.images, ghost, &mount.join(&name))? {
-                fs::hard_link(&file, mount_on_node.join(format!("{name}{suffix}")))
+            for suffix in ghosts::use_stand_ins(&spec.images, ghost, &path_in_container)? {
+                fs::hard_link(&file, mount_on_node.join(format!("{temporary_name}{suffix}")))
                     .path_context("link", &file)?;
             }
         }

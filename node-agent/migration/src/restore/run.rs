@@ -52,12 +52,12 @@ pub(super) struct RestoreRun<'a> {
     is_thawed: bool,
     criu_pid: i32,
     /// Init PID of the task's main container, and the namespaces shared with it.
-    joins: Option<(i32, SharedNamespaces)>,
+    namespaces_to_join: Option<(i32, SharedNamespaces)>,
     joiner: Option<NamespaceJoiner>,
     tracer: Option<RestoreTracer>,
-    hook: &'a mut dyn FnMut(CriuNotification) -> HookResult,
+    notify_caller: &'a mut dyn FnMut(CriuNotification) -> HookResult,
     init: Option<i32>,
-    since: Instant,
+    phase_started: Instant,
     phases: RestorePhases,
 }
 
@@ -69,7 +69,7 @@ impl<'a> RestoreRun<'a> {
         inputs: RestoreInputs,
         criu_pid: i32,
         main_init: Option<i32>,
-        hook: &'a mut dyn FnMut(CriuNotification) -> HookResult,
+        notify_caller: &'a mut dyn FnMut(CriuNotification) -> HookResult,
     ) -> Self {
         Self {
             spec,
@@ -79,12 +79,12 @@ impl<'a> RestoreRun<'a> {
             verify_error: None,
             is_thawed: false,
             criu_pid,
-            joins: main_init.zip(spec.shares),
+            namespaces_to_join: main_init.zip(spec.shares),
             joiner: None,
             tracer: None,
-            hook,
+            notify_caller,
             init: None,
-            since: Instant::now(),
+            phase_started: Instant::now(),
             phases: RestorePhases::default(),
         }
     }
@@ -124,7 +124,7 @@ impl<'a> RestoreRun<'a> {
         }
     }
 
-    /// Does Dray's part of one CRIU hook, and calls the caller's `hook`. The time spent is added to
+    /// Does Dray's part of one CRIU hook, and notifies the caller. The time spent is added to
     /// the phase that it belongs to. An error aborts the restore.
     pub(super) fn handle_notification(&mut self, notification: CriuNotification) -> HookResult {
         // `end_phase` returns the time since its previous call, which here is CRIU's own work.
@@ -139,24 +139,24 @@ impl<'a> RestoreRun<'a> {
         match notification.event {
             CriuEvent::SetupNamespaces => {
                 self.enter_cgroups()?;
-                let result = (self.hook)(notification);
+                let result = (self.notify_caller)(notification);
                 self.phases.network = self.end_phase();
                 result
             }
             CriuEvent::PostRestore => self.post_restore(notification),
             // Freeze the container before CRIU detaches, so that it doesn't run yet. CRIU ignores
             // an error at this hook, so on failure, kill both the container and CRIU.
-            CriuEvent::PreResume => (self.hook)(notification)
+            CriuEvent::PreResume => (self.notify_caller)(notification)
                 .and_then(|()| self.freeze())
                 .inspect_err(|_| self.kill_with_criu()),
-            // The container may run only once it has been verified and the caller's hook agrees.
+            // The container may run only once it has been verified and the caller agrees.
             CriuEvent::PostResume => {
-                let result = self.verify().and_then(|()| (self.hook)(notification));
+                let result = self.verify().and_then(|()| (self.notify_caller)(notification));
                 let held_time = self.end_phase();
                 self.phases.held += held_time;
                 result.and_then(|()| self.thaw())
             }
-            _ => (self.hook)(notification),
+            _ => (self.notify_caller)(notification),
         }
     }
 
@@ -174,7 +174,7 @@ impl<'a> RestoreRun<'a> {
         let post_restore_time = self.end_phase();
         self.phases.restore += post_restore_time;
 
-        let result = (self.hook)(notification);
+        let result = (self.notify_caller)(notification);
         if let Some(verifier) = &mut self.verifier {
             verifier.start_early_inspection(self.spec.verify);
         }
@@ -244,7 +244,7 @@ impl<'a> RestoreRun<'a> {
 
     /// Makes the restored init join the namespaces that it shares with the task's main container.
     fn join_shared_namespaces(&mut self, event: &CriuEvent) -> io::Result<()> {
-        let Some((main, shares)) = self.joins else { return Ok(()) };
+        let Some((main, shares)) = self.namespaces_to_join else { return Ok(()) };
         if *event == CriuEvent::PreRestore {
             self.joiner = Some(NamespaceJoiner::start(self.criu_pid, main, shares)?);
         }
@@ -289,7 +289,8 @@ impl<'a> RestoreRun<'a> {
         tree.create(&freezer).map_err(|error| refusal(&error))?;
 
         let entered = self.spec.cgroups.iter().try_for_each(|dir| {
-            let dir = &if dir == freezer.dir() { dir.join(tree.of_init()) } else { dir.clone() };
+            let dir =
+                &if dir == freezer.dir() { dir.join(tree.init_cgroup()) } else { dir.clone() };
             fs::write(dir.join("cgroup.procs"), init.to_string())
                 .path_context("move the restored init to cgroup", dir)
         });
@@ -299,7 +300,7 @@ impl<'a> RestoreRun<'a> {
     /// Returns the time since the previous call, or since the restore started.
     fn end_phase(&mut self) -> Duration {
         let now = Instant::now();
-        now.duration_since(std::mem::replace(&mut self.since, now))
+        now.duration_since(std::mem::replace(&mut self.phase_started, now))
     }
 }
 

@@ -217,7 +217,7 @@ fn own_cgroup(
         }
     }
 
-    prefer_v2(&mut hierarchies);
+    drop_v1_controllers_that_v2_has(&mut hierarchies);
     Cgroup { hierarchies }
 }
 
@@ -240,7 +240,7 @@ fn own_path<'a>(
 
 /// Assigns each cgroup controller to a single hierarchy, preferring v2. Device control is always
 /// available on v2.
-fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
+fn drop_v1_controllers_that_v2_has(hierarchies: &mut Vec<Hierarchy>) {
     let v2: Vec<Controller> = hierarchies
         .iter()
         .filter(|h| h.version == CgroupVersion::V2)

@@ -189,7 +189,7 @@ impl Container {
     ///
     /// # Errors
     /// The shim rejects the request if the container has no missing pages.
-    pub fn supply_pages(&self) -> Result<PagerConnection, RequestError> {
+    pub fn connect_to_pager(&self) -> Result<PagerConnection, RequestError> {
         let (channel, ..) = self.exchange(&ShimRequest::SupplyPages, &[])?;
         Ok(PagerConnection::new(channel.into_fd()))
     }

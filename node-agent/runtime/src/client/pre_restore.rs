@@ -73,7 +73,11 @@ impl Runtime {
     ///
     /// # Errors
     /// Fails if the shim can't be reached, has no blank init, or can't reopen the container's log.
-    pub fn adopt_blank(&self, bundle: &Bundle, locks: Vec<HeldLock>) -> Result<(), RequestError> {
+    pub fn adopt_pre_restored(
+        &self,
+        bundle: &Bundle,
+        locks: Vec<HeldLock>,
+    ) -> Result<(), RequestError> {
         self.container(&bundle.instance).request(&ShimRequest::AdoptBlank { locks }).map(drop)
     }
 }

@@ -155,10 +155,10 @@ pub fn default_seccomp() -> LinuxSeccomp {
         allow(vec!["arch_prctl".into(), "fcntl".into(), "prctl".into()], Vec::new()),
     ];
     syscalls.extend(reject_unmigratable_options());
-    syscalls.extend(only_values("socket", &ALLOWED_SOCKET_FAMILIES));
-    syscalls.extend(only_values("socketpair", &ALLOWED_SOCKET_FAMILIES));
-    syscalls.extend(only_values("personality", &PERSONALITIES));
-    syscalls.extend(without_flags("clone", &NAMESPACE_FLAGS));
+    syscalls.extend(allow_only_values("socket", &ALLOWED_SOCKET_FAMILIES));
+    syscalls.extend(allow_only_values("socketpair", &ALLOWED_SOCKET_FAMILIES));
+    syscalls.extend(allow_only_values("personality", &PERSONALITIES));
+    syscalls.extend(allow_without_flags("clone", &NAMESPACE_FLAGS));
 
     let mut profile = LinuxSeccomp::default();
     profile.set_default_action(LinuxSeccompAction::ScmpActErrno);
@@ -235,7 +235,7 @@ fn reject_unmigratable_options() -> Vec<LinuxSyscall> {
 }
 
 /// Builds rules that allow `call` only if its first argument is one of `values`.
-fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
+fn allow_only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
     let equals = |value: &u32| {
         allow(vec![call.into()], vec![compare_arg(0, LinuxSeccompOperator::ScmpCmpEq, *value)])
     };
@@ -249,7 +249,7 @@ fn none_of(index: usize, values: &[u32]) -> Vec<LinuxSeccompArg> {
 }
 
 /// Builds rules that allow `call` only if its first argument contains none of `flags`.
-fn without_flags(call: &str, flags: &[u32]) -> Vec<LinuxSyscall> {
+fn allow_without_flags(call: &str, flags: &[u32]) -> Vec<LinuxSyscall> {
     let masked =
         |mask, value| vec![arg(0, LinuxSeccompOperator::ScmpCmpMaskedEq, mask, Some(value))];
     let none = allow(vec![call.into()], masked(flags.iter().sum(), 0));

@@ -111,7 +111,7 @@ fn set_up_init(
     channel.set_timeout(INIT_STEP_TIMEOUT).context("set a timeout")?;
     set_oom_score(bundle, pid)?;
     // A secondary container has joined the main one's user namespace, whose IDs are mapped.
-    let userns = match bundle.role.shares() {
+    let userns = match bundle.role.shared_namespaces() {
         Some(_) => Some(open_user_namespace(pid)?),
         None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
     };
@@ -129,8 +129,8 @@ fn set_up_init(
     let sent = channel.send_with(&InitCommand::Assemble { steps: rootfs.submounts.steps }, &fds);
     // The send fails if init has exited. `await_ready` checks `sent` only after reading init's
     // report, which then has the more useful error.
-    let (masked, terminal) = await_ready(channel, sent)?;
-    externals.extend(masked);
+    let (masked_path_mounts, terminal) = await_ready(channel, sent)?;
+    externals.extend(masked_path_mounts);
     Ok((externals, terminal))
 }
 

@@ -40,7 +40,7 @@ impl Shim {
         }
 
         // In a shared PID namespace, init's exit does not kill the container's other processes.
-        if self.bundle.role.shares() == Some(SharedNamespaces::Processes) {
+        if self.bundle.role.shared_namespaces() == Some(SharedNamespaces::Processes) {
             log_failure(
                 "failed to kill the container's remaining processes",
                 self.bundle.cgroup.kill_all(),
@@ -96,19 +96,19 @@ impl Shim {
     /// milliseconds, and the agent may delete the container right away.
     fn schedule_sync(&mut self) {
         self.unsynced = true;
-        if let Err(cause) = self.sync.set(Some(EXIT_SYNC_DELAY)) {
+        if let Err(cause) = self.sync_timer.set(Some(EXIT_SYNC_DELAY)) {
             log_error("failed to set the timer", &cause);
-            self.sync_now();
+            self.sync_state_if_pending();
         }
     }
 
     /// Syncs the container's state file to disk if a sync is pending.
-    pub(super) fn sync_now(&mut self) {
+    pub(super) fn sync_state_if_pending(&mut self) {
         if self.unsynced {
             self.unsynced = false;
             log_failure("failed to sync the container's state file to disk", sync_state(&self.dir));
         }
-        log_failure("failed to set the timer", self.sync.set(None));
+        log_failure("failed to set the timer", self.sync_timer.set(None));
     }
 
     /// Freezes the container because its lease has expired, and schedules a retry on failure.
@@ -120,7 +120,7 @@ impl Shim {
                 Some(FENCE_RETRY_INTERVAL)
             }
         };
-        log_failure("failed to set the timer", self.lease.set(again));
+        log_failure("failed to set the timer", self.lease_timer.set(again));
     }
 
     /// Fences the container, whose lease has expired: freezes it and takes its network interface

@@ -99,7 +99,7 @@ impl Shim {
             ShimRequest::TakeLocks => self.take_locks(),
             ShimRequest::CreateBlank => self.create_blank(&fds),
             ShimRequest::DiscardBlank => self.discard_blank(),
-            ShimRequest::AdoptBlank { locks } => self.adopt_blank(locks),
+            ShimRequest::AdoptBlank { locks } => self.adopt_pre_restored(locks),
             ShimRequest::Start => self.start(),
             ShimRequest::Signal { signal } => self.signal(signal),
             ShimRequest::KillAll => self.kill_all(),
@@ -264,7 +264,7 @@ impl Shim {
             return Ok(());
         }
 
-        self.lease.set_until(until_ms).map_err(refused)?;
+        self.lease_timer.set_until(until_ms).map_err(refused)?;
         self.unfence().map_err(refused)
     }
 

@@ -26,7 +26,7 @@ use dray_migration::locks::{HeldLock, reacquire_frozen};
 use dray_migration::manifest::DumpManifest;
 use dray_migration::pages::{MemfdOrigin, ReceivedMemfd};
 use dray_migration::restore::{PreparedRestore, prepare, set_parent_death_signal};
-use dray_migration::verify::has_contents;
+use dray_migration::verify::has_content_checksums;
 use dray_migration::{Criu, Freezer, MountSource, RestoreSpec, chain};
 use staging::{
     attach, attach_to_staging_dirs, check_searchable, create_shared_root, create_staging_dirs,
@@ -93,7 +93,7 @@ impl Shim {
         let tmpfs = tmpfs_destinations(&self.bundle);
         externals.extend(create_staging_dirs(&root, MountBacking::Tmpfs, tmpfs)?);
 
-        self.prepared =
+        self.pending_restore =
             Some(PendingRestore { params: params.clone(), criu: None, root, userns, ends });
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
@@ -112,7 +112,8 @@ impl Shim {
     }
 
     pub(super) fn ensure_criu(&mut self) -> Result<&mut PreparedRestore, Refusal> {
-        let Some(PendingRestore { params, criu, root, ends, .. }) = &mut self.prepared else {
+        let Some(PendingRestore { params, criu, root, ends, .. }) = &mut self.pending_restore
+        else {
             return Err(Refusal::phase("start CRIU", "no restore is prepared"));
         };
 
@@ -134,7 +135,8 @@ impl Shim {
         mounts: &[OwnedFd],
         permit: Option<PathBuf>,
     ) -> Result<(), Refusal> {
-        let Some((restore, (root, tmpfs))) = self.prepared.as_mut().zip(mounts.split_first())
+        let Some((restore, (root, tmpfs))) =
+            self.pending_restore.as_mut().zip(mounts.split_first())
         else {
             return Err(Refusal::phase("stage mounts", "no restore is prepared"));
         };
@@ -267,15 +269,16 @@ impl Shim {
     /// Runs the restore to completion. Afterwards the container is either running or has no
     /// processes.
     pub(super) fn run_restore(&mut self, restore: PendingRestore) {
-        let PendingRestore { params, criu, root, userns, ends } = restore;
-        // CRIU or the pre-restored init has its own copies of the container's stdio pipes.
-        drop(ends);
+        let PendingRestore { params, criu, root, userns, ends: stdio_pipes } = restore;
+        // CRIU or the pre-restored init has its own copies.
+        drop(stdio_pipes);
+
         // If init exists already, a pre-restore has built the container and CRIU isn't needed. Only
         // the agent's approval is left to wait for.
         let (Some(criu), None) = (criu, &self.init) else { return self.hold_pre_restored() };
 
         // `await_hook_reply` watches this pidfd, so that it stops waiting if CRIU dies.
-        self.restoring = pidfd(criu.pid().cast_signed()).ok();
+        self.restorer_pidfd = pidfd(criu.pid().cast_signed()).ok();
         let restored = match self.stage_volumes(&root, userns.as_ref()) {
             Ok(()) => {
                 let mut pre_resume_at = Instant::now();
@@ -291,7 +294,7 @@ impl Shim {
             }
         };
 
-        self.restoring = None;
+        self.restorer_pidfd = None;
         // A CRIU that has failed between two hooks leaves the shared files locked, which would keep
         // the source from rolling back.
         self.unlock_shared_files();
@@ -357,7 +360,7 @@ impl Shim {
     /// Records the restored init, and waits until the agent has set up its network.
     fn await_network_setup(&mut self, init_pid: Option<i32>) -> HookResult {
         // A secondary container uses the main container's network, so there is nothing to wait for.
-        if self.bundle.role.shares().is_some() {
+        if self.bundle.role.shared_namespaces().is_some() {
             self.state.init = init_pid.and_then(ProcessId::of);
             return Ok(());
         }
@@ -386,7 +389,7 @@ impl Shim {
     /// Whether the container's memory must be complete before it runs, instead of being loaded on
     /// demand.
     fn needs_all_pages_before_resume(&self, images: &Path) -> bool {
-        let verifies_contents = has_contents(images);
+        let verifies_contents = has_content_checksums(images);
 
         // On shared files, the copy gets its file locks only once the original is gone, and so
         // can't fetch pages from it afterwards. Another container of the task may hold such locks
@@ -411,7 +414,7 @@ impl Shim {
         self.broadcast(&ShimEvent::Held { hook, pid });
 
         while self.restore_verdict == RestoreVerdict::Pending {
-            if self.restoring.as_ref().is_some_and(has_exited) {
+            if self.restorer_pidfd.as_ref().is_some_and(has_exited) {
                 return Err(HookRefusal::because(
                     "the restore ended while waiting for the agent's reply",
                 ));
@@ -517,7 +520,7 @@ fn start_criu(
         logs: params.log_dir.clone(),
         root: root.to_owned(),
         mounts: externals.iter().filter_map(staged_source).collect(),
-        shares: bundle.role.shares(),
+        shares: bundle.role.shared_namespaces(),
         cgroups: bundle.cgroup.dirs().map(Path::to_owned).collect(),
         security_context: Some(crate::context::security_context(bundle)?),
         log_level: params.log_level,

@@ -9,10 +9,10 @@ use dray_network::encryption::WIREGUARD_PORT;
 use ipnet::Ipv4Net;
 
 use crate::machine::Machine;
-use crate::rpc::ask_silence;
+use crate::rpc::ask_leader_silence;
 
 /// The overlay has failed if this many live peers, or all, don't answer through it.
-const PEERS_MAX: usize = 3;
+const UNREACHABLE_PEERS_FOR_FAILURE: usize = 3;
 /// Stands for the outside if the node has no peers (RFC 5737). No probe leaves the machine.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 77);
 /// The resolver is on this machine, so it answers at once or not at all. The rest is a margin for a
@@ -36,11 +36,12 @@ pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) ->
         }
 
         // A peer counts only if its agent answers outside the overlay. Otherwise it is just down.
-        let is_peer_alive = ask_silence(machine, name, peer).await.is_some();
+        // Any request would do, so the content of the answer is ignored.
+        let is_peer_alive = ask_leader_silence(machine, name, peer).await.is_some();
         if is_peer_alive {
             unreachable.push(name.as_str());
         }
-        if unreachable.len() == PEERS_MAX {
+        if unreachable.len() == UNREACHABLE_PEERS_FOR_FAILURE {
             break;
         }
     }

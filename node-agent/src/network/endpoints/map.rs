@@ -44,7 +44,7 @@ pub(super) struct EndpointMap {
     /// state) mentions.
     assigned: BTreeMap<Ipv4Addr, Ipv4Addr>,
     /// The Raft log index of the current assignment.
-    generation: u64,
+    assigned_index: u64,
     /// The overlay IP addresses whose locations this node subscribes to, with `None` until a
     /// scheduler has reported the hosting node.
     followed: BTreeMap<Ipv4Addr, Option<ReportedLocation>>,
@@ -60,7 +60,7 @@ impl EndpointMap {
         EndpointMap {
             here,
             assigned: BTreeMap::new(),
-            generation: 0,
+            assigned_index: 0,
             followed,
             unsent: Default::default(),
         }
@@ -71,7 +71,7 @@ impl EndpointMap {
     pub(super) fn find(&self, address: Ipv4Addr) -> Location {
         let reported = self.followed.get(&address).copied().flatten();
         let node = match (self.assigned.get(&address), reported) {
-            (Some(_), Some(reported)) if reported.index > self.generation => reported.node,
+            (Some(_), Some(reported)) if reported.index > self.assigned_index => reported.node,
             (Some(node), _) => *node,
             (None, Some(reported)) => reported.node,
             (None, None) => return Location::Unknown,
@@ -123,7 +123,8 @@ impl EndpointMap {
         let migrating = assignment.routes.iter().map(|(address, node)| (*address, *node));
         let assigned: BTreeMap<_, _> = nodes.chain(tasks).chain(migrating).collect();
         let before = std::mem::replace(&mut self.assigned, assigned);
-        let previous_index = std::mem::replace(&mut self.generation, assignment.generation);
+        // An assignment's generation is its Raft log index.
+        let previous_index = std::mem::replace(&mut self.assigned_index, assignment.generation);
 
         for (address, node) in &before {
             if !self.assigned.contains_key(address) {

@@ -72,13 +72,14 @@ pub(super) async fn run_stream(
     // The latest Raft log position that this node knows. A scheduler's log must contain it.
     let mut seen = None;
     loop {
+        // Once another leader has admitted this node, only the assignment's position counts.
         seen = required_position(seen, node.assignment().position);
         let schedulers = node.schedulers(&machine.config.schedulers);
         let scheduler = schedulers[scheduler_index % schedulers.len()];
 
         // Accept stale data only after every scheduler has failed to provide current data.
-        let accept_old = consecutive_failures >= schedulers.len();
-        let outcome = subscribe(&machine, scheduler, accept_old, &mut seen, &events).await;
+        let allow_stale = consecutive_failures >= schedulers.len();
+        let outcome = subscribe(&machine, scheduler, allow_stale, &mut seen, &events).await;
         let reason = match &outcome {
             Ok(()) => "the stream has ended".to_owned(),
             Err(error) => format!("{error:#}"),
@@ -94,7 +95,7 @@ pub(super) async fn run_stream(
             Err(error) => {
                 tracing::debug!(
                     %scheduler,
-                    accept_old,
+                    accept_old = allow_stale,
                     "endpoint subscription failed; trying the next scheduler: {error:#}"
                 );
                 consecutive_failures += 1;

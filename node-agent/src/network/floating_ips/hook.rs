@@ -37,7 +37,7 @@ pub(super) async fn run(ips: FloatingIps) {
         program,
         path: &path,
         unreleased: BTreeMap::new(),
-        repeats: BTreeMap::new(),
+        repeat_acquire_at: BTreeMap::new(),
     };
     hook.unreleased.extend(saved.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
 
@@ -62,7 +62,7 @@ struct Hook<'a> {
     unreleased: BTreeMap<Ipv4Addr, (InstanceId, Instant)>,
     /// When `acquire` runs a second time, in case a slow call on the previous node has overridden
     /// the first.
-    repeats: BTreeMap<Ipv4Addr, Instant>,
+    repeat_acquire_at: BTreeMap<Ipv4Addr, Instant>,
 }
 
 impl Hook<'_> {
@@ -76,17 +76,17 @@ impl Hook<'_> {
 
         let mut result = Ok(());
         // `unreleased` now has the addresses that the node holds, and those that it has lost.
-        for (address, (id, last_held_at)) in self.unreleased.clone() {
+        for (address, (instance, last_held_at)) in self.unreleased.clone() {
             // Look again, because the hook's call for an earlier address may have taken long.
-            let is_held = self.held().get(&address) == Some(&id);
+            let is_held = self.held_addresses().get(&address) == Some(&instance);
             let is_first_acquire = !self.ips.acquired.borrow().contains_key(&address);
             let is_repeat_due =
-                self.repeats.get(&address).is_some_and(|due| *due <= Instant::now());
+                self.repeat_acquire_at.get(&address).is_some_and(|due| *due <= Instant::now());
 
             let called = if is_held && (is_first_acquire || is_repeat_due) {
-                self.acquire(address, id, is_first_acquire).await
+                self.acquire(address, instance, is_first_acquire).await
             } else if !is_held && last_held_at.elapsed() >= RELEASE_DELAY {
-                self.release(address, &id).await
+                self.release(address, &instance).await
             } else {
                 Ok(())
             };
@@ -101,11 +101,12 @@ impl Hook<'_> {
     /// Notes which addresses this node holds now, and forgets the acquisitions of those that it no
     /// longer holds for the same instance.
     fn record_held_addresses(&mut self) {
-        let held = self.held();
+        let held = self.held_addresses();
         self.ips
             .acquired
             .send_modify(|acquired| acquired.retain(|address, id| held.get(address) == Some(id)));
-        self.repeats.retain(|address, _| self.ips.acquired.borrow().contains_key(address));
+        self.repeat_acquire_at
+            .retain(|address, _| self.ips.acquired.borrow().contains_key(address));
 
         for (address, id) in held {
             self.unreleased.insert(address, (id, Instant::now()));
@@ -122,9 +123,9 @@ impl Hook<'_> {
             acquired.insert(address, id);
         });
         if is_first {
-            self.repeats.insert(address, Instant::now() + HOOK_TIMEOUT);
+            self.repeat_acquire_at.insert(address, Instant::now() + HOOK_TIMEOUT);
         } else {
-            self.repeats.remove(&address);
+            self.repeat_acquire_at.remove(&address);
         }
         Ok(())
     }
@@ -135,7 +136,7 @@ impl Hook<'_> {
         self.save()
     }
 
-    fn held(&self) -> BTreeMap<Ipv4Addr, InstanceId> {
+    fn held_addresses(&self) -> BTreeMap<Ipv4Addr, InstanceId> {
         let assignment = self.ips.node.assignment();
         let leased = assignment.tasks.values().filter(|task| self.ips.has_lease(task));
         leased.filter_map(|task| Some((task.floating_ip?.address, task.instance()))).collect()

@@ -51,27 +51,27 @@ impl FreezeEngine for CriuEngine {
     fn dump(
         mut self,
         freeze: &Freeze,
-        stopped: FrozenDump,
+        frozen: FrozenDump,
         scans: Scans,
     ) -> Result<(DumpedProcesses, HeldProcesses)> {
         // The kernel charges CRIU's work to the containers' cgroups, so raise their CPU and memory
         // limits for the dump.
-        for container in freeze.candidate.all() {
+        for container in freeze.candidate.with_sidecars() {
             container.member.raise_limits(&freeze.source.machine)?;
         }
 
         // Fault injection for tests.
-        if let Some(memory) = &mut self.memory {
-            memory.loses_page = freeze.should_lose_page();
+        if let Some(memory_sender) = &mut self.memory {
+            memory_sender.loses_page = freeze.should_lose_page();
         }
 
         // The agent sends the tracked memory itself while CRIU dumps, so CRIU must skip it.
-        let excluded =
-            self.memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
-        let sender = Arc::new(Mutex::new(self.memory));
+        let excluded_memory =
+            self.memory.as_ref().map(|sender| sender.excluded(&scans)).unwrap_or_default();
+        let memory_sender = Arc::new(Mutex::new(self.memory));
         let memory_transfer = spawn_final_memory_transfer(
             freeze,
-            sender.clone(),
+            memory_sender.clone(),
             scans,
             self.postcopy_threshold_bytes,
         );
@@ -79,12 +79,12 @@ impl FreezeEngine for CriuEngine {
         // Dropping the memory sender lifts the write protection from the task's pages, which is
         // slow and would lengthen the freeze. `held` therefore keeps the sender until the frozen
         // task is killed or thawed. It also keeps CRIU running, because CRIU holds the processes.
-        let mut held = HeldProcesses::new(sender);
-        let criu = stopped.dump(&excluded)?;
+        let mut held = HeldProcesses::new(memory_sender);
+        let criu = frozen.dump(&excluded_memory)?;
         let phases = criu.phases();
         held.criu = Some(criu);
 
-        if !excluded.is_empty() && !phases.memory_excluded {
+        if !excluded_memory.is_empty() && !phases.memory_excluded {
             tracing::warn!(
                 "CRIU dumped all memory again, which lengthens the freeze; check that the kernel \
                  has CONFIG_FANOTIFY_ACCESS_PERMISSIONS"
@@ -99,11 +99,7 @@ impl FreezeEngine for CriuEngine {
                 ("snapshot", phases.snapshot),
                 ("dump", phases.dump.saturating_sub(phases.snapshot)),
             ],
-            image_bytes: freeze
-                .candidate
-                .all()
-                .map(|container| total_file_bytes(&container.spec.images))
-                .sum(),
+            image_bytes: criu_image_bytes(freeze),
             memory: memory_transfer,
         };
         Ok((dumped, held))
@@ -133,6 +129,11 @@ fn spawn_final_memory_transfer(
         memory.finish(scans, postcopy_threshold_bytes)?;
         Ok(memory.bytes())
     })
+}
+
+/// Returns the total size of the images that CRIU has written for the task's containers.
+fn criu_image_bytes(freeze: &Freeze) -> u64 {
+    freeze.candidate.with_sidecars().map(|container| total_file_bytes(&container.spec.images)).sum()
 }
 
 /// Returns the total size of the files in a directory.

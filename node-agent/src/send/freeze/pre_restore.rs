@@ -96,7 +96,9 @@ impl FreezeEngine for Box<PreRestoreEngine> {
 
         // For `verify: contents`, record the same snapshot as with CRIU. It reads other interfaces
         // of the kernel than pre-restore does, so it is an independent check.
-        for container in freeze.candidate.all().filter(|container| container.spec.checksums) {
+        for container in
+            freeze.candidate.with_sidecars().filter(|container| container.spec.checksums)
+        {
             verify::record(&container.spec)?;
         }
 

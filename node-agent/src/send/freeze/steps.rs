@@ -82,8 +82,8 @@ pub(in crate::send) struct CompletedDump {
     /// When the task was frozen, in Unix µs.
     pub(in crate::send) frozen_us: u64,
     /// Bytes sent to the target before the freeze.
-    pub(in crate::send) sent_before: u64,
-    pub(in crate::send) trees: JoinHandle<Result<SentFiles>>,
+    pub(in crate::send) bytes_before_freeze: u64,
+    pub(in crate::send) file_transfer: JoinHandle<Result<SentFiles>>,
     pub(in crate::send) flows: JoinHandle<Result<Vec<Flow>>>,
 }
 
@@ -222,7 +222,7 @@ impl Freeze {
         let priority = FreezePriority::new(machine, node, self.id());
         let quick_search = self.spawn_blocker_search();
 
-        for part in self.candidate.all() {
+        for part in self.candidate.with_sidecars() {
             // The shim normally thaws its container when the lease is renewed. `hold` turns that
             // off, so that a renewal can't undo the coming freeze.
             part.container.hold()?;
@@ -264,7 +264,7 @@ impl Freeze {
 
         // The limits are saved only now that the throttle is lifted, so that it isn't restored
         // later.
-        for container in self.candidate.all() {
+        for container in self.candidate.with_sidecars() {
             container.member.save_limits(machine)?;
         }
 
@@ -330,7 +330,7 @@ impl Freeze {
         self.ensure_not_canceled()?;
 
         // The freeze's own traffic is later computed from what has been sent up to here.
-        let sent_before = trees.sent_bytes();
+        let bytes_before_freeze = trees.sent_bytes();
         let (dump_end_sender, dump_ended) = mpsc::channel();
         let sending_files = spawn_blocking(move || trees.finish(volumes, &dump_ended));
         let flows = external_flows(&self.source, &self.candidate);
@@ -356,8 +356,8 @@ impl Freeze {
         let dumped = CompletedDump {
             processes,
             frozen_us: stopped.frozen_us,
-            sent_before,
-            trees: sending_files,
+            bytes_before_freeze,
+            file_transfer: sending_files,
             flows,
         };
         Ok((dumped, frozen))
@@ -374,8 +374,12 @@ impl Freeze {
     /// Undoes `prepare`, and as much of `stop` as has happened.
     fn undo(&self, packets: IncomingBuffer) -> Result<()> {
         // An exited sidecar must not keep the others frozen.
-        let resumed: Vec<_> =
-            self.candidate.all().rev().map(|one| one.container.resume().map(drop)).collect();
+        let resumed: Vec<_> = self
+            .candidate
+            .with_sidecars()
+            .rev()
+            .map(|one| one.container.resume().map(drop))
+            .collect();
         resumed.into_iter().collect::<Result<(), _>>()?;
 
         if !self.attempt.settle_time.is_zero() {

@@ -49,13 +49,13 @@ pub(super) async fn commit(
 ) -> Result<StoredImage, Status> {
     let chosen = SelectedContainer::find(agent, &request.task, &request.container)?;
     let options = CommitOptions {
-        reference: new_name(&request.reference)?,
+        reference: parse_reference_without_digest(&request.reference)?,
         created: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
         created_by: format!("clusterctl image commit {}", chosen.task.task),
         comment: request.message,
     };
 
-    let layer = read_writable_layer(agent, &chosen, pack).await?;
+    let layer = read_writable_layer(agent, &chosen, pack_to_temporary_file).await?;
     let node_images = agent.images.clone();
     let created = agent.machine.blocking(move |machine| {
         let base = chosen.task.image.context("image not found in the cluster")?;
@@ -67,12 +67,12 @@ pub(super) async fn commit(
         Ok(created)
     });
     let created = created.await.map_err(rpc::internal)?;
-    images::refresh(&agent.images).await;
+    images::report_stored_images(&agent.images).await;
 
     Ok(describe(&created))
 }
 
-fn new_name(text: &str) -> Result<ImageReference, Status> {
+fn parse_reference_without_digest(text: &str) -> Result<ImageReference, Status> {
     let name = parse_reference(text)?;
     match name.digest() {
         None => Ok(name),
@@ -89,14 +89,14 @@ async fn read_writable_layer<T: Send + 'static>(
     chosen: &SelectedContainer,
     read: fn(&Machine, &WritableLayer) -> Result<T>,
 ) -> Result<T, Status> {
-    let before = chosen.started(agent).await?;
+    let before = chosen.require_started(agent).await?;
     let name = chosen.name.clone();
     let result = agent
         .machine
         .blocking(move |machine| read(machine, &machine.runtime.writable_layer(&name)?))
         .await;
 
-    let after = chosen.started(agent).await;
+    let after = chosen.require_started(agent).await;
     let is_same_run =
         after.is_ok_and(|after| after.shim == before.shim && after.phase == before.phase);
     if !is_same_run || chosen.has_left(&agent.node.assignment()) {
@@ -108,7 +108,7 @@ async fn read_writable_layer<T: Send + 'static>(
 }
 
 /// Packs the writable layer into an unnamed temporary file, so that a crash leaves nothing behind.
-fn pack(machine: &Machine, written: &WritableLayer) -> Result<File> {
+fn pack_to_temporary_file(machine: &Machine, written: &WritableLayer) -> Result<File> {
     let mut layer = tempfile::tempfile_in(&machine.config.data_dir)
         .context("failed to create a temporary file for the layer")?;
     written.pack(BufWriter::new(&layer)).context("failed to pack the container's files")?;

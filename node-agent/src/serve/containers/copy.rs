@@ -96,7 +96,7 @@ async fn start_helper(
     chosen: &SelectedContainer,
     request: CopyRequest,
 ) -> Result<Child, Status> {
-    let state = chosen.started(agent).await?;
+    let state = chosen.require_started(agent).await?;
     if is_migrating_or_gone(chosen, &agent.node.assignment()) {
         return Err(chosen.precondition_error(MIGRATING_MESSAGE));
     }

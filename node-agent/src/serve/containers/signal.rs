@@ -62,9 +62,8 @@ pub(super) async fn signal(
         return Ok(SignalResponse {});
     }
 
-    // The RPC can be canceled at any `await`. If that happened after remembering the request but
-    // before starting to send the signal, a retry would succeed without sending it. So nothing may
-    // be awaited between the two.
+    // If the RPC were canceled now, a retry would succeed without sending the signal. So there must
+    // be no `await` before `send` has handed the signal to a thread, which can't be canceled.
     if let Err(status) = send(agent, container, number).await {
         // Let a retry try again.
         agent.sent_signals.remove(request);

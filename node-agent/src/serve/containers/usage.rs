@@ -62,7 +62,7 @@ pub(super) async fn stats(
     }
 
     let read = agent.machine.blocking(move |machine| {
-        all.iter().filter_map(|chosen| counters(machine, chosen).transpose()).collect()
+        all.iter().filter_map(|chosen| read_counters(machine, chosen).transpose()).collect()
     });
     Ok(ListContainerStatsResponse {
         items: read.await.map_err(rpc::internal)?,
@@ -71,7 +71,7 @@ pub(super) async fn stats(
 }
 
 /// Reads one container's usage counters. Returns `None` if the container has no processes.
-fn counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<ContainerStats>> {
+fn read_counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<ContainerStats>> {
     let cgroup = machine.cgroups.instance(&chosen.name);
     if cgroup.pids()?.is_empty() {
         return Ok(None);

@@ -23,7 +23,7 @@ pub(super) const VERSION: u32 = 4;
 /// Maximum content size of a section of a checkpoint file, in bytes.
 pub(super) const SECTION_MAX: usize = 64 << 20;
 /// Maximum uncompressed size of the data blocks in one section of a checkpoint file, in bytes.
-pub(super) const BLOCKS_MAX: usize = 4 << 20;
+pub(super) const BLOCK_SECTION_BYTES_MAX: usize = 4 << 20;
 /// The fastest positive zstd compression level.
 pub(super) const ZSTD_LEVEL: i32 = 1;
 
@@ -160,13 +160,16 @@ pub(super) fn block_lengths(content: &[u8]) -> Result<(Vec<u32>, usize)> {
         Ok(u32::from_le_bytes(bytes.try_into()?))
     };
     let count = number(0)? as usize;
-    ensure!(count <= BLOCKS_MAX, "checkpoint file's block section has too many blocks ({count})");
+    ensure!(
+        count <= BLOCK_SECTION_BYTES_MAX,
+        "checkpoint file's block section has too many blocks ({count})"
+    );
 
     let lengths = (0..count).map(|nth| number(4 + 4 * nth)).collect::<Result<Vec<u32>>>()?;
     ensure!(!lengths.contains(&0), "checkpoint file's block section contains an empty block");
     let total: u64 = lengths.iter().map(|length| u64::from(*length)).sum();
     ensure!(
-        total <= BLOCKS_MAX as u64,
+        total <= BLOCK_SECTION_BYTES_MAX as u64,
         "checkpoint block section of {total} bytes exceeds the size limit"
     );
 

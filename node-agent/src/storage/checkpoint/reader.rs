@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 
 use super::blocks::{BlockHash, BlockLocation, decode_runs};
 use super::format::{
-    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SECTION_MAX, SectionKind, block_lengths,
-    read_preamble, read_section,
+    BLOCK_SECTION_BYTES_MAX, CheckpointHeader, CheckpointTrailer, SECTION_MAX, SectionKind,
+    block_lengths, read_preamble, read_section,
 };
 use crate::transfer::CHUNK_BYTES;
 
@@ -33,10 +33,10 @@ struct ChainFile {
     header: CheckpointHeader,
     trailer: CheckpointTrailer,
     /// File offset of each section that holds data blocks, and the number of its first block.
-    sections: Vec<(u64, u32)>,
-    blocks: u32,
-    recipes: Vec<u64>,
-    indexes: Vec<u64>,
+    block_sections: Vec<(u64, u32)>,
+    block_count: u32,
+    recipe_offsets: Vec<u64>,
+    index_offsets: Vec<u64>,
 }
 
 /// A checkpoint file together with the files of all base checkpoints that it builds on.
@@ -67,10 +67,10 @@ impl ChainFile {
 
         let mut header = None;
         let mut trailer = None;
-        let mut sections = Vec::new();
-        let mut blocks = 0_u32;
-        let mut recipes = Vec::new();
-        let mut indexes = Vec::new();
+        let mut block_sections = Vec::new();
+        let mut block_count = 0_u32;
+        let mut recipe_offsets = Vec::new();
+        let mut index_offsets = Vec::new();
 
         loop {
             let offset = file.stream_position()?;
@@ -87,14 +87,15 @@ impl ChainFile {
                 SectionKind::Blocks => {
                     // Blocks are numbered across sections, so the count so far is the number of
                     // this section's first block.
-                    sections.push((offset, blocks));
+                    block_sections.push((offset, block_count));
                     let (lengths, _) = block_lengths(&content)?;
                     let count = u32::try_from(lengths.len())?;
-                    blocks =
-                        blocks.checked_add(count).context("checkpoint file has too many blocks")?;
+                    block_count = block_count
+                        .checked_add(count)
+                        .context("checkpoint file has too many blocks")?;
                 }
-                SectionKind::Recipe => recipes.push(offset),
-                SectionKind::Index => indexes.push(offset),
+                SectionKind::Recipe => recipe_offsets.push(offset),
+                SectionKind::Index => index_offsets.push(offset),
                 SectionKind::Trailer => trailer = Some(parse(&content, "trailer")?),
             }
         }
@@ -106,10 +107,10 @@ impl ChainFile {
             file,
             header,
             trailer,
-            sections,
-            blocks,
-            recipes,
-            indexes,
+            block_sections,
+            block_count,
+            recipe_offsets,
+            index_offsets,
         })
     }
 
@@ -124,10 +125,10 @@ impl ChainFile {
     /// Returns the offset of the checkpoint file's section that contains data block `number`, and
     /// the block's index within that section.
     fn find(&self, number: u32) -> Result<(u64, usize)> {
-        ensure!(number < self.blocks, "{} has no block {number}", self.path.display());
-        let after = self.sections.partition_point(|(_, first)| *first <= number);
+        ensure!(number < self.block_count, "{} has no block {number}", self.path.display());
+        let after = self.block_sections.partition_point(|(_, first)| *first <= number);
         let (at, first) = self
-            .sections
+            .block_sections
             .get(after.wrapping_sub(1))
             .context("checkpoint file is corrupt: it refers to data that it does not contain")?;
         Ok((*at, (number - first) as usize))
@@ -177,7 +178,7 @@ impl CheckpointChain {
         let mut entries = Vec::new();
         // The checkpoint's own file is first. Its bases follow, in the order of their `depth`.
         let own_file = &mut self.files[0];
-        for offset in own_file.indexes.clone() {
+        for offset in own_file.index_offsets.clone() {
             let content = own_file.section(offset, SectionKind::Index)?;
             let index = CheckpointIndex::decode(&*decompress(&content, SECTION_MAX)?)?;
             let (hashes, leftover) = index.hashes.as_chunks::<{ size_of::<BlockHash>() }>();
@@ -194,7 +195,7 @@ impl CheckpointChain {
         let exists = |location: &BlockLocation| {
             self.files
                 .get(location.depth as usize)
-                .is_some_and(|file| location.number < file.blocks)
+                .is_some_and(|file| location.number < file.block_count)
         };
         ensure!(
             entries.iter().all(|(_, location)| exists(location)),
@@ -211,7 +212,7 @@ impl CheckpointChain {
     /// Stops at the first unreadable or corrupt section, missing block, or error from `to`. The
     /// earlier messages have been delivered by then.
     pub fn replay(&mut self, to: &mut dyn FnMut(MigrateRequest) -> Result<()>) -> Result<()> {
-        for at in self.files[0].recipes.clone() {
+        for at in self.files[0].recipe_offsets.clone() {
             let content = self.files[0].section(at, SectionKind::Recipe)?;
             let mut recipe = Bytes::from(decompress(&content, SECTION_MAX)?);
             while !recipe.is_empty() {
@@ -275,7 +276,7 @@ impl CheckpointChain {
             starts.push(end);
         }
 
-        let bytes = Bytes::from(decompress(&content[data_offset..], BLOCKS_MAX)?);
+        let bytes = Bytes::from(decompress(&content[data_offset..], BLOCK_SECTION_BYTES_MAX)?);
         ensure!(
             end == bytes.len(),
             "checkpoint block lengths do not match the size of the decompressed section"

@@ -144,14 +144,14 @@ fn is_leftover(path: &Path) -> bool {
 }
 
 /// Computes the digest and size of a checkpoint file by reading all of it.
-pub(crate) fn describe(path: &Path, at_ms: u64) -> Result<CheckpointFile> {
+pub(crate) fn digest_file(path: &Path, at_ms: u64) -> Result<CheckpointFile> {
     let mut file = File::open(path).path_context("read", path)?;
     let (digest, size_bytes) = Digest::of_reader(&mut file).path_context("read", path)?;
     Ok(CheckpointFile { digest: digest.to_string(), size_bytes, at_ms })
 }
 
 /// Creates a file that only root can read. Fails if the file already exists.
-pub(crate) fn create(path: &Path) -> Result<File> {
+pub(crate) fn create_private_file(path: &Path) -> Result<File> {
     let created = File::options().write(true).create_new(true).mode(0o600).open(path);
     Ok(created.path_context("create", path)?)
 }

@@ -16,7 +16,7 @@ use dray_proto::internal::FetchCheckpointRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
 
 use super::Checkpoints;
-use super::store::{CheckpointStore, create, describe};
+use super::store::{CheckpointStore, create_private_file, digest_file};
 use crate::handle::publish;
 use crate::rpc;
 
@@ -63,7 +63,7 @@ pub(crate) async fn scan_store(checkpoints: &Checkpoints) -> Result<()> {
 }
 
 /// Rescans the checkpoint store and publishes the file list for the leader. Errors are only logged.
-pub(crate) async fn refresh(checkpoints: &Checkpoints) {
+pub(crate) async fn rescan_store(checkpoints: &Checkpoints) {
     if let Err(error) = scan_store(checkpoints).await {
         tracing::error!("{error:#}");
     }
@@ -77,8 +77,8 @@ async fn remove_unassigned(
 ) -> bool {
     // A file that a user has just imported isn't in the assignment yet, so it is spared until the
     // leader assigns it or its grace period expires.
-    checkpoints.expected.prune(|name| assigned.contains_key(name));
-    let pending_imports = checkpoints.expected.all();
+    checkpoints.pending_imports.prune(|name| assigned.contains_key(name));
+    let pending_imports = checkpoints.pending_imports.all();
     let has_pending_imports = !pending_imports.is_empty();
 
     let mut unassigned: Vec<CheckpointName> =
@@ -103,13 +103,13 @@ async fn remove_unassigned(
         tracing::warn!("failed to remove checkpoint: {error:#}");
     }
 
-    refresh(checkpoints).await;
+    rescan_store(checkpoints).await;
     removed.is_err() || has_pending_imports
 }
 
 /// Returns the paths of a checkpoint's file and of all its bases, newest first. Fetches any that
 /// are missing.
-pub(crate) async fn ensure_chain(
+pub(crate) async fn ensure_chain_local(
     checkpoints: &Checkpoints,
     name: &CheckpointName,
 ) -> Result<Vec<PathBuf>> {
@@ -147,7 +147,7 @@ async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment
         match fetch(checkpoints, &holder.to_string(), name, file).await {
             Ok(()) => {
                 tracing::info!(checkpoint = %name, %holder, "fetched checkpoint");
-                refresh(checkpoints).await;
+                rescan_store(checkpoints).await;
                 return Ok(());
             }
             Err(error) => failures.push(format!("{holder}: {error:#}")),
@@ -175,7 +175,7 @@ async fn fetch(
     let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
     let mut chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?.into_inner();
     let temp_file = checkpoints.store.temp_file()?;
-    let mut output = create(&temp_file)?;
+    let mut output = create_private_file(&temp_file)?;
 
     let mut bytes_left = file.size_bytes;
     while let Some(chunk) = chunks.message().await.map_err(rpc::remote_error)? {
@@ -200,7 +200,7 @@ async fn fetch(
 fn verify_received(received: &File, path: &Path, file: &CheckpointFile) -> Result<()> {
     received.sync_all().context("failed to sync the checkpoint file")?;
 
-    let got = describe(path, file.at_ms)?.digest;
+    let got = digest_file(path, file.at_ms)?.digest;
     let expected = &file.digest;
     ensure!(
         got == *expected,

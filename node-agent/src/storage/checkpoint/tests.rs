@@ -9,7 +9,7 @@ use dray_proto::internal::{
 use prost::Message as _;
 
 use super::format::{SectionKind, read_preamble, read_section, write_preamble, write_section};
-use super::store::describe;
+use super::store::digest_file;
 use super::writer::INDEX_BLOCKS;
 use super::*;
 
@@ -224,7 +224,7 @@ fn store_keeps_only_complete_files() {
     let temp_file = store.temp_file().unwrap();
     write(&temp_file, &header(None), None, &task(0));
 
-    let file = describe(&temp_file, 5).unwrap();
+    let file = digest_file(&temp_file, 5).unwrap();
     store.commit(&temp_file, &name, &file).unwrap();
     assert_eq!(file.size_bytes, std::fs::metadata(store.path(&name)).unwrap().len());
 

@@ -12,17 +12,17 @@ use prost::Message as _;
 
 use super::blocks::{BlockIndex, BlockLocation, ContentType, encode_runs, hash, split_blocks};
 use super::format::{
-    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SectionKind, ZSTD_LEVEL, write_preamble,
-    write_section,
+    BLOCK_SECTION_BYTES_MAX, CheckpointHeader, CheckpointTrailer, SectionKind, ZSTD_LEVEL,
+    write_preamble, write_section,
 };
 use super::reader::CheckpointChain;
-use super::store::create;
+use super::store::create_private_file;
 
 /// Target size of a checkpoint file's section of data blocks, in bytes. Blocks are never split, so
 /// a section may be slightly larger.
-const BLOCKS_BYTES: usize = 1 << 20;
+const BLOCK_SECTION_BYTES_TARGET: usize = 1 << 20;
 /// Target size of a checkpoint file's recipe section (the migration messages to replay), in bytes.
-const RECIPE_BYTES: usize = 256 << 10;
+const RECIPE_SECTION_BYTES_TARGET: usize = 256 << 10;
 /// Number of data blocks per index section of a checkpoint file. Their hashes take 1 MiB.
 pub(super) const INDEX_BLOCKS: usize = 64 << 10;
 
@@ -50,7 +50,7 @@ impl CheckpointWriter {
         header: &CheckpointHeader,
         base: Option<&mut CheckpointChain>,
     ) -> Result<CheckpointWriter> {
-        let mut file = std::io::BufWriter::new(create(path)?);
+        let mut file = std::io::BufWriter::new(create_private_file(path)?);
         write_preamble(&mut file)?;
         write_section(&mut file, SectionKind::Header, &serde_json::to_vec(header)?)?;
 
@@ -104,7 +104,7 @@ impl CheckpointWriter {
         let entry = CheckpointEntry { request: Some(request), blocks: encode_runs(blocks) };
         entry.encode_length_delimited(&mut self.recipe)?;
 
-        if self.recipe.len() >= RECIPE_BYTES {
+        if self.recipe.len() >= RECIPE_SECTION_BYTES_TARGET {
             self.flush_recipe()?;
         }
         Ok(())
@@ -144,11 +144,11 @@ impl CheckpointWriter {
         self.lengths.push(u32::try_from(block.len())?);
         self.blocks.extend_from_slice(block);
         debug_assert!(
-            self.blocks.len() <= BLOCKS_MAX,
+            self.blocks.len() <= BLOCK_SECTION_BYTES_MAX,
             "block section must be flushed before it exceeds the limit"
         );
 
-        if self.blocks.len() >= BLOCKS_BYTES {
+        if self.blocks.len() >= BLOCK_SECTION_BYTES_TARGET {
             self.flush_blocks()?;
         }
 

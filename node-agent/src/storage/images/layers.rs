@@ -23,7 +23,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::progress::ProgressTracker;
-use super::registry::with_hint;
+use super::registry::with_host_and_hint;
 use crate::machine::{Machine, blocking};
 use crate::rpc::remote_error;
 
@@ -248,7 +248,7 @@ impl LayerOrigin {
             LayerOrigin::Node(peer) => peer.open(&blob.digest).await,
             LayerOrigin::Registry(repository) => Ok(repository
                 .blob(blob)
-                .map_err(|error| with_hint(repository.host(), error))
+                .map_err(|error| with_host_and_hint(repository.host(), error))
                 .boxed()),
         }
     }

@@ -11,8 +11,8 @@ use dray_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, sim
 
 use super::layers::{ImageFetch, LayerOrigin, Peer};
 use super::progress::ProgressTracker;
-use super::registry::{open, with_hint};
-use super::{GcGuard, Images, refresh};
+use super::registry::{client_for, with_host_and_hint};
+use super::{GcGuard, Images, report_stored_images};
 
 /// Grace period for an image pulled by digest. The cluster keeps such an image only while a
 /// workload uses it, and `clusterctl apply` may pull more images before it creates the workload.
@@ -42,8 +42,9 @@ pub(crate) async fn pull(
     progress: &ProgressTracker,
 ) -> Result<wire::StoredImage> {
     let wanted = PullSpec::parse(request)?;
-    let open_for_pull =
-        |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.for_pull(&source.name)));
+    let open_for_pull = |source: &wire::Repository| {
+        Ok(Arc::new(client_for(source, progress)?.for_pull(&source.name)))
+    };
     let repositories =
         request.repositories.iter().map(open_for_pull).collect::<Result<Vec<_>>>()?;
     let ResolvedImage { repository_index, image, documents } =
@@ -65,7 +66,7 @@ pub(crate) async fn pull(
 
     // Keep the image from being removed as unassigned, and then report it to the leader.
     protect_until_assigned(images, &reference, &image);
-    refresh(images).await;
+    report_stored_images(images).await;
     tracing::info!(image = %reference, digest = %image.manifest, "pulled image");
 
     Ok(wire::StoredImage {
@@ -141,7 +142,7 @@ async fn resolve_first(
     }
 
     let (image, documents) =
-        resolve(own, wanted).await.map_err(|error| with_hint(own.host(), error))?;
+        resolve(own, wanted).await.map_err(|error| with_host_and_hint(own.host(), error))?;
     Ok(ResolvedImage { repository_index: mirrors.len(), image, documents })
 }
 
@@ -159,7 +160,7 @@ async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, I
         // The publisher may have signed either the index or the platform's manifest.
         let mut digests = vec![referenced.digest, for_platform.digest.clone()];
         digests.dedup();
-        repository.verify(&digests, keys).await?;
+        repository.verify_signed(&digests, keys).await?;
     }
 
     let mut documents = ImageDocuments::default();

@@ -40,14 +40,14 @@ pub(crate) async fn check(settings: &v1::RegistrySettings) -> Result<v1::LoginRe
         Err(error @ RegistryError::Denied(_)) => {
             Err(anyhow!("{error}; check the username and password"))
         }
-        Err(error) => Err(with_hint(&settings.host, error)),
+        Err(error) => Err(with_host_and_hint(&settings.host, error)),
     }
 }
 
 /// Searches a registry for repositories, or lists the tags of one repository.
 pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<v1::SearchImagesResponse> {
     let source = request.repository.as_ref().context("the request names no registry")?;
-    let registry = open(source, &ProgressTracker::default())?;
+    let registry = client_for(source, &ProgressTracker::default())?;
     let host = registry.host().to_owned();
     let result = |name, description: Option<String>| v1::SearchResult {
         name: format!("{host}/{name}"),
@@ -59,10 +59,13 @@ pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<v1::Sear
             .for_pull(&source.name)
             .tags()
             .await
-            .map_err(|error| with_hint(&host, error))?;
+            .map_err(|error| with_host_and_hint(&host, error))?;
         tags.iter().map(|tag| result(format!("{}:{tag}", source.name), None)).collect()
     } else {
-        let found = registry.search(&source.name).await.map_err(|error| with_hint(&host, error))?;
+        let found = registry
+            .search(&source.name)
+            .await
+            .map_err(|error| with_host_and_hint(&host, error))?;
         found.into_iter().map(|found| result(found.name, found.description)).collect()
     };
 
@@ -80,7 +83,7 @@ pub(crate) async fn push(
     let digest: Digest = request.digest.parse()?;
     let tag = reference.tag().context("a tag is required to push an image")?;
     let target = request.repository.as_ref().context("the request names no registry")?;
-    let repository = &open(target, progress)?.for_push(&target.name);
+    let repository = &client_for(target, progress)?.for_push(&target.name);
     let image = machine.images.image(&digest)?;
     let manifest = tokio::fs::read(machine.images.blob_path(image.platform_manifest_digest()))
         .await
@@ -105,7 +108,7 @@ pub(crate) async fn push(
             .await
     };
 
-    let add_hint = |error| with_hint(repository.host(), error);
+    let add_hint = |error| with_host_and_hint(repository.host(), error);
     let uploads = stream::iter(blobs).map(upload).buffer_unordered(MAX_PARALLEL_UPLOADS);
     uploads.try_collect::<()>().await.map_err(add_hint)?;
     repository.push_manifest(tag, &manifest).await.map_err(add_hint)?;
@@ -116,7 +119,7 @@ pub(crate) async fn push(
 }
 
 /// Creates a client for the registry that hosts `repository`.
-pub(super) fn open(
+pub(super) fn client_for(
     repository: &wire::Repository,
     progress: &ProgressTracker,
 ) -> Result<RegistryClient> {
@@ -139,7 +142,7 @@ fn client_settings(settings: &v1::RegistrySettings) -> RegistrySettings {
 }
 
 /// Adds the registry host and a hint for the user to a registry error.
-pub(super) fn with_hint(host: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
+pub(super) fn with_host_and_hint(host: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
     let error = error.into();
     let login = format!("clusterctl registry login {host}");
     let advice = match error.downcast_ref() {

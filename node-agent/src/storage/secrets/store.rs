@@ -23,7 +23,7 @@ use dray_host::file::replace_file;
 use dray_linux::error::OsContext as _;
 use dray_linux::mount::is_mount_point;
 use dray_model::ids::InstanceId;
-use dray_model::secret::{SecretFile, SecretRef, fits_variable};
+use dray_model::secret::{SecretFile, SecretRef, fits_env_variable};
 use dray_model::spec::Container;
 use dray_proto::internal::SecretContent;
 use dray_runtime::{Mount, bind_shared, remove_tree};
@@ -147,7 +147,7 @@ fn variables(container: &Container, contents: &SecretValues) -> Result<Vec<u8>> 
     for variable in &container.env {
         for value in variable.source.iter().flat_map(|source| contents[source].entries.values()) {
             ensure!(
-                fits_variable(value),
+                fits_env_variable(value),
                 "the value of environment variable {} is too long or is not text",
                 variable.name
             );

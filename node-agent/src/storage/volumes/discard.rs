@@ -28,16 +28,17 @@ struct Deletions {
 /// they are never mounted. Makes one pass for each new assignment, and repeats a pass in which
 /// something failed. Runs until the agent exits.
 pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeService) {
-    let mut assignment = node.watch_assignment();
+    let mut assignment_updates = node.watch_assignment();
     let mut previous = node.assignment();
     loop {
-        let assigned = assignment.borrow_and_update().clone();
-        // A cluster that is restored from a backup forgets its bases without discarding them. They
-        // show only as a difference between two assignments.
+        let assigned = assignment_updates.borrow_and_update().clone();
+        // A cluster that is restored from a backup forgets its bases without discarding them. Such
+        // a base is in the previous assignment, but missing from this one.
         remove_forgotten_bases(machine, &previous, &assigned).await;
         previous = assigned.clone();
 
         let Deletions { gone, has_failures } = delete_discarded(machine, &assigned).await;
+        // The session reports these to the leader.
         publish(discarded, gone);
 
         let has_marked_all = mark_unused_bases(machine, node, &assigned).await;
@@ -45,7 +46,7 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
 
         tokio::select! {
             // Cancel-safe: if the timer fires first, the next call still sees the change.
-            changed = assignment.changed() => if changed.is_err() { return },
+            changed = assignment_updates.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(DISCARD_RETRY_DELAY), if needs_retry => {}
         }
     }
@@ -111,7 +112,8 @@ fn mark_incomplete(machine: &Machine, node: &NodeHandle, dir: &VolumeDir) -> any
     Ok(())
 }
 
-/// A restored cluster state has no bases. Nobody would find those without a complete image.
+/// Removes each base that `before` lists and `now` doesn't, if it has no complete image. A cluster
+/// that was restored from a backup has forgotten its bases, and nobody would find such a one again.
 async fn remove_forgotten_bases(machine: &Machine, before: &Assignment, now: &Assignment) {
     for (dir, action) in &before.volumes {
         if *action == VolumeAction::Base

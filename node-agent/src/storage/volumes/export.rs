@@ -26,7 +26,7 @@ use super::snapshot::{Snapshotter, read_array, read_snapshot};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
 use crate::instance::{LocalVolume, local_volume, stored_volumes};
 use crate::machine::Machine;
-use crate::machine::volume_links::unshared;
+use crate::machine::volume_links::for_single_transfer;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
 
 /// Identifies a volume archive and its format version.
@@ -68,10 +68,14 @@ fn send(
     ensure!(!dirs.values().any(has_left), "the volume is no longer on this node; try again");
 
     // The task keeps writing to a mounted volume, so track those writes. The tracker serves only
-    // this export (`unshared`).
+    // this export.
     let inputs = dirs
         .values()
-        .map(|dir| snapshot_input(volumes, dir, |local| local.track(&volumes.node).map(unshared)))
+        .map(|dir| {
+            snapshot_input(volumes, dir, |local| {
+                local.track(&volumes.node).map(for_single_transfer)
+            })
+        })
         .collect::<Result<_>>()?;
     // The volumes belong to one task, so any of them identifies the I/O limits to lift.
     let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?

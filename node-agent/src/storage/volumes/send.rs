@@ -54,7 +54,7 @@ const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ReplicationSpec {
     node: NodeName,
-    to: SocketAddr,
+    peer_address: SocketAddr,
     interval: Duration,
     /// Whether no task can write to the volumes, so that one snapshot is enough.
     idle: bool,
@@ -171,7 +171,7 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
         let interval = Duration::from_millis(*interval_ms);
         let spec = ReplicationSpec {
             node: node.clone(),
-            to: *to,
+            peer_address: *to,
             interval,
             idle: *idle,
             members: Vec::new(),
@@ -290,7 +290,7 @@ impl Replicator {
             return Ok(VOLUME_POLL_INTERVAL);
         }
 
-        let mut peer = rpc::peer_client(machine, &spec.node, spec.to)?;
+        let mut peer = rpc::peer_client(machine, &spec.node, spec.peer_address)?;
         let this = self.clone();
         let (inputs, group) = machine.blocking(move |machine| this.open_volumes(machine)).await?;
 
@@ -387,11 +387,14 @@ impl Replicator {
                 return Ok(());
             }
 
-            // Return if replication was canceled or has to pause, or if a volume is unmounted or
-            // resized. The next snapshot then needs a new connection, which starts from the
-            // replica's baseline.
-            let is_due = self.wait_for_next(machine, started);
-            if !is_due || !snapshotter.is_incremental() {
+            let is_canceled_or_paused = !self.wait_for_next(machine, started);
+            if is_canceled_or_paused {
+                return Ok(());
+            }
+
+            // Writes to a volume that is unmounted or was resized may not have been tracked. The
+            // next snapshot then needs a new connection, which starts from the replica's baseline.
+            if !snapshotter.is_incremental() {
                 return Ok(());
             }
         }

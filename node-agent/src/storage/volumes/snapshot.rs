@@ -48,7 +48,7 @@ pub(super) struct Snapshotter {
     disk: DiskReserve,
     /// Any one of the snapshotted volumes. It identifies the task whose I/O limits are lifted while
     /// the volumes are frozen.
-    limited: Option<(Machine, LocalVolume)>,
+    rate_limited_volume: Option<(Machine, LocalVolume)>,
 }
 
 /// One volume to snapshot.
@@ -77,7 +77,7 @@ enum Member {
 impl Snapshotter {
     pub(super) fn open(inputs: Vec<SnapshotInput>, disk: &DiskReserve) -> Result<Snapshotter> {
         let members = inputs.into_iter().map(Member::open).collect::<Result<_>>()?;
-        Ok(Snapshotter { members, disk: disk.clone(), limited: None })
+        Ok(Snapshotter { members, disk: disk.clone(), rate_limited_volume: None })
     }
 
     /// Lifts the I/O limits of the volume's task whenever a snapshot freezes its filesystems.
@@ -88,7 +88,7 @@ impl Snapshotter {
         volume: Option<&VolumeDir>,
     ) -> Snapshotter {
         Snapshotter {
-            limited: volume.map(|dir| (machine.clone(), local_volume(machine, dir))),
+            rate_limited_volume: volume.map(|dir| (machine.clone(), local_volume(machine, dir))),
             ..self
         }
     }
@@ -185,22 +185,22 @@ impl Snapshotter {
     /// Freezing the volumes one by one still yields a consistent snapshot: a write to a frozen
     /// volume blocks, so no write that depends on it can reach another volume.
     fn spool_rest(&mut self) -> Result<(SpooledTempFile, u64)> {
-        let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
+        let mount_points: Vec<PathBuf> = self.mounted().map(|(_, _, dir)| dir.clone()).collect();
         let disk = self.disk.clone();
         let mut spool =
             Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
         // Freezing a volume flushes it while the task's writers wait. Lift the task's I/O limits
         // until this function returns, so that they don't slow that flush down.
-        let _lifted_io_limits = match &self.limited {
-            Some((machine, local)) => Some(UnlimitedIo::for_volume(machine, local)?),
+        let _lifted_io_limits = match &self.rate_limited_volume {
+            Some((machine, volume)) => Some(UnlimitedIo::for_volume(machine, volume)?),
             None => None,
         };
 
         // The watchdog must run for as long as any volume is frozen. It is declared before
         // `frozen`, whose guards thaw the volumes, so that it is dropped after them.
-        let _thaw_watchdog = ThawGuard::start(&dirs)
+        let _thaw_watchdog = ThawWatchdog::start(&mount_points)
             .context("failed to start the watchdog that thaws volumes if the agent dies")?;
-        let frozen = dirs
+        let frozen = mount_points
             .iter()
             .map(|dir| volume::freeze(dir))
             .collect::<Result<Vec<VolumeFreezeGuard>, _>>()?;
@@ -300,21 +300,21 @@ impl Write for Spool {
 
 /// A watchdog process that thaws volumes if the agent dies while they are frozen. The kernel would
 /// otherwise leave them frozen and the task blocked.
-struct ThawGuard(Child);
+struct ThawWatchdog(Child);
 
-impl ThawGuard {
+impl ThawWatchdog {
     /// Starts the watchdog for the volumes that are mounted at `dirs`, and waits until it runs.
-    fn start(dirs: &[PathBuf]) -> Result<ThawGuard> {
+    fn start(dirs: &[PathBuf]) -> Result<ThawWatchdog> {
         // The script blocks in `read` until its stdin, a pipe from the agent, reaches EOF, and then
         // thaws the volumes. EOF comes only after the agent's last thread has exited, so any
-        // in-flight freeze has completed by then. Normally, dropping the guard kills the script
-        // before that.
+        // in-flight freeze has completed by then. Normally, dropping the watchdog kills the
+        // script before that.
         const SCRIPT: &str =
             r#"command -v fsfreeze || exit; read -r _; for dir; do fsfreeze -u "$dir"; done"#;
 
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "dray-thaw-guard"]).args(dirs).process_group(0);
-        let mut guard = ThawGuard(
+        let mut guard = ThawWatchdog(
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?,
         );
 
@@ -332,7 +332,7 @@ impl ThawGuard {
     }
 }
 
-impl Drop for ThawGuard {
+impl Drop for ThawWatchdog {
     fn drop(&mut self) {
         // Both calls fail only if the process has already exited.
         let _ = self.0.kill();

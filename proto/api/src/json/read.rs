@@ -219,7 +219,7 @@ impl Reader {
             (Kind::Message(of), _) if !matches!(of.full_name(), DURATION | TIMESTAMP) => {
                 self.read_message(node, of, path).map(Value::Message)
             }
-            (_, Tree::Text(text) | Tree::Plain(text)) => match scalar(text, kind, path) {
+            (_, Tree::Text(text) | Tree::Plain(text)) => match parse_scalar(text, kind, path) {
                 Ok(value) => Some(value),
                 Err(why) => {
                     self.report(node.location.value, path, why);
@@ -262,7 +262,7 @@ fn child(path: &str, key: &str) -> String {
 }
 
 /// Parses `text` as a value of the type `kind`. The error is a message for the user.
-fn scalar(text: &str, kind: &Kind, path: &str) -> Result<Value, String> {
+fn parse_scalar(text: &str, kind: &Kind, path: &str) -> Result<Value, String> {
     let not_unsigned = |_| "expected a non-negative integer".to_owned();
     match kind {
         Kind::String => Ok(Value::String(text.into())),
@@ -286,13 +286,13 @@ fn scalar(text: &str, kind: &Kind, path: &str) -> Result<Value, String> {
                 .map(|(_, number)| Value::EnumNumber(*number))
                 .ok_or_else(|| unknown_value(path, text, &known))
         }
-        Kind::Message(of) => time(text, of),
+        Kind::Message(of) => parse_duration_or_timestamp(text, of),
         other => Err(format!("the type {other:?} has no JSON form")),
     }
 }
 
 /// Reads a `Timestamp` or a `Duration`, which have the same fields.
-fn time(text: &str, of: &MessageDescriptor) -> Result<Value, String> {
+fn parse_duration_or_timestamp(text: &str, of: &MessageDescriptor) -> Result<Value, String> {
     let time = if of.full_name() == DURATION {
         parse_duration(text).ok_or_else(|| {
             format!("invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s")

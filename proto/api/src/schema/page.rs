@@ -84,16 +84,25 @@ fn types() -> String {
     let calls = descriptor::calls(&POOL);
 
     let mut sections = BTreeMap::new();
-    for of in POOL.all_messages().filter(|of| of.package_name() == "dray.v1") {
+    for message_type in
+        POOL.all_messages().filter(|message_type| message_type.package_name() == "dray.v1")
+    {
         let is_shown_with_call =
-            calls.iter().any(|call| call.input() == of && !call.is_client_streaming());
-        if !is_shown_with_call && !of.is_map_entry() && of.full_name() != STRING_LIST {
-            sections.insert(of.name().to_owned(), format!("{}\n{}", of.comment(), fields(&of)));
+            calls.iter().any(|call| call.input() == message_type && !call.is_client_streaming());
+        // Map entries and `StringList` are only wrappers, which appear as "map of" and "list of".
+        if !is_shown_with_call
+            && !message_type.is_map_entry()
+            && message_type.full_name() != STRING_LIST
+        {
+            sections.insert(
+                message_type.name().to_owned(),
+                format!("{}\n{}", message_type.comment(), fields(&message_type)),
+            );
         }
     }
 
-    for of in POOL.all_enums().filter(|of| of.package_name() == "dray.v1") {
-        sections.insert(of.name().to_owned(), describe_enum(&of) + "\n");
+    for enum_type in POOL.all_enums().filter(|enum_type| enum_type.package_name() == "dray.v1") {
+        sections.insert(enum_type.name().to_owned(), describe_enum(&enum_type) + "\n");
     }
 
     let mut page = String::from("\n## Types\n");

@@ -32,7 +32,7 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
     check_host(found, route);
 
     let is_path = path.starts_with('/')
-        && is_plain(path, "")
+        && is_safe_unquoted(path, "")
         && !path.contains("//")
         && !path.contains("/..");
     found.check(
@@ -93,7 +93,7 @@ fn check_destination(found: &mut Violations<'_>, route: &IngressRoute) {
         (Some(port), None) => found.check(*port > 0, "port", "must be between 1 and 65535"),
         (None, Some(url)) => {
             let is_url = ["https://", "http://"].iter().any(|scheme| url.starts_with(scheme))
-                && is_plain(url, ":%");
+                && is_safe_unquoted(url, ":%");
             found.check(
                 is_url,
                 "redirect",
@@ -107,9 +107,11 @@ fn check_destination(found: &mut Violations<'_>, route: &IngressRoute) {
     }
 }
 
-fn is_plain(text: &str, also: &str) -> bool {
+/// Returns whether `text` is short enough, and free of the Caddyfile's syntax: it has only letters,
+/// digits, `/._~-` and `extra_chars`.
+fn is_safe_unquoted(text: &str, extra_chars: &str) -> bool {
     text.len() <= TEXT_BYTES_MAX
         && text
             .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "/._~-".contains(c) || also.contains(c))
+            .all(|c| c.is_ascii_alphanumeric() || "/._~-".contains(c) || extra_chars.contains(c))
 }

@@ -9,6 +9,8 @@ use crate::spec::{Container, Template, VolumeMount};
 /// names.
 const CONTAINER_NAME_MAX: usize = 40;
 
+/// Validates the number of a task's containers, and the settings of each that depend on the other
+/// containers or on the rest of the template.
 pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) {
     let containers = &template.containers;
     let field = "spec.template.containers";
@@ -32,7 +34,7 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
     for (i, container) in containers.iter().enumerate().take(CONTAINERS_MAX) {
         let found = &mut found.within(template.container_path(i));
         check_dependencies(found, template, i);
-        check_rseq(found, template, container);
+        check_rseq_needs_node_consent(found, template, container);
         check_restart_policy(found, template, container);
         if container.systemd {
             check_systemd(found, template);
@@ -51,7 +53,7 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         }
 
         for earlier in containers[..i].iter() {
-            check_pair(found, container, earlier);
+            check_no_conflict(found, container, earlier);
         }
     }
 }
@@ -66,7 +68,11 @@ fn check_systemd(found: &mut Violations<'_>, template: &Template) {
 }
 
 /// rseq(2) weakens the sandbox, so it needs the consent of whoever labels the nodes.
-fn check_rseq(found: &mut Violations<'_>, template: &Template, container: &Container) {
+fn check_rseq_needs_node_consent(
+    found: &mut Violations<'_>,
+    template: &Template,
+    container: &Container,
+) {
     let is_confined = template.node_selector.get("rseq").is_some_and(|value| value == "allowed");
     found.check(
         is_confined || !container.security_context.allow_rseq,
@@ -140,7 +146,7 @@ fn check_init(found: &mut Violations<'_>, container: &Container) {
 }
 
 /// Checks that a container doesn't conflict with one that is listed before it in the same task.
-fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Container) {
+fn check_no_conflict(found: &mut Violations<'_>, container: &Container, earlier: &Container) {
     let earlier_name = &earlier.name;
     found.check(
         container.name != *earlier_name,

@@ -13,10 +13,11 @@ const RULES_MAX: usize = 16;
 /// Maximum length of a node label selector, in bytes.
 const SELECTOR_BYTES_MAX: usize = 1024;
 
+/// Checks the placement rules, lease and autoscaling settings of the workload `name`.
 pub(super) fn check_placement(found: &mut Violations<'_>, name: &str, spec: &WorkloadSpec) {
     let template = &spec.template;
     check_affinity(&mut found.within("template.affinity"), name, &template.affinity);
-    check_keys(&mut found.within("template"), template);
+    check_rule_counts_and_label_keys(&mut found.within("template"), template);
 
     // Skip oversized lists and selectors: they are rejected anyway, and would be slow to compare.
     let required =
@@ -73,7 +74,7 @@ fn is_short(selector: &Selector) -> bool {
 
 /// Limits the number of each kind of placement rule, and checks that the label keys in them are
 /// valid and unique.
-fn check_keys(found: &mut Violations<'_>, template: &Template) {
+fn check_rule_counts_and_label_keys(found: &mut Violations<'_>, template: &Template) {
     let keys: [(&str, Vec<&String>); 3] = [
         ("topologySpread", template.topology_spread.iter().map(|spread| &spread.key).collect()),
         ("tolerations", template.tolerations.iter().collect()),

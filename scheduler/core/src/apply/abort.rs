@@ -56,7 +56,7 @@ fn abort_one(
 
     migration.failure = Some(failure);
     // The target keeps the volume data that it has received, so that the next attempt sends less.
-    volume_bases::release(state, &migration);
+    volume_bases::keep_received_copies(state, &migration);
 
     // Storing the aborted migration frees its reservation on the target. The amount is computed
     // from the task's record, so do this before the task is edited.

@@ -18,7 +18,7 @@ use dray_model::policy::NamespacePolicy;
 use dray_model::spec::WorkloadSpec;
 use dray_model::{TaskId, Workload, WorkloadName, namespace};
 
-use super::namespaces::check_all_open;
+use super::namespaces::check_namespaces_open;
 use crate::command::Op;
 use crate::outcome::{Change, OpResult};
 use crate::quota;
@@ -31,20 +31,20 @@ pub(super) fn admit(
     op: &Op,
     apply: fn(&mut State, &Op) -> OpResult,
 ) -> OpResult {
-    // `measure_changes` updates each namespace's recorded usage (its footprint), which the limits
-    // are compared with. An exempt operation skips the checks, but must update the usage too.
+    // A namespace's *footprint* is its recorded usage, which the limits are compared with. An
+    // exempt operation skips the checks, but must update the footprints too.
     if is_exempt(op) {
         let result = apply(state, op);
-        state.measure_changes();
+        state.update_footprints();
         return result;
     }
 
     // Nothing may be added to a namespace that doesn't exist or is being deleted.
-    check_all_open(state, op)?;
+    check_namespaces_open(state, op)?;
     // Apply the operation to a copy, so that a refusal leaves the state unchanged.
     let mut after = state.clone();
     let reply = apply(&mut after, op)?;
-    after.measure_changes();
+    after.update_footprints();
 
     check_workloads(state, &after, op)?;
     check_totals(state, &after)?;

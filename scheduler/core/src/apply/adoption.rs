@@ -41,7 +41,7 @@ struct Adoption<'a> {
     /// The nodes' assignments.
     reports: BTreeMap<&'a NodeName, &'a Assignment>,
     /// The reports that are ahead of the log and aren't ignored, newest first.
-    ahead: Vec<(&'a NodeName, &'a Assignment)>,
+    ahead_reports: Vec<(&'a NodeName, &'a Assignment)>,
     /// The nodes that are ahead, including those whose reports are ignored. The log's tasks on such
     /// a node may have run elsewhere since, so they must not start there again.
     ahead_nodes: BTreeSet<&'a NodeName>,
@@ -133,7 +133,7 @@ impl<'a> Adoption<'a> {
             old,
             new: old.tables().clone(),
             reports,
-            ahead,
+            ahead_reports: ahead,
             ahead_nodes,
             service_ips,
             differences: Vec::new(),
@@ -150,10 +150,10 @@ impl<'a> Adoption<'a> {
     }
 
     /// Adds or updates the record of each node that is ahead. A node whose overlay IP can't be
-    /// claimed is removed from `ahead`, so that its assignment isn't adopted.
+    /// claimed is removed from `ahead_reports`, so that its assignment isn't adopted.
     fn adopt_nodes(&mut self) {
         let Some(hold) = self.old.identity().hold() else { return };
-        for (name, _) in self.ahead.clone() {
+        for (name, _) in self.ahead_reports.clone() {
             let object = Change::Node(name.clone());
             let rebuilt = hold.reports.get(name).and_then(|report| self.rebuild_node(name, report));
             let Some(node) = rebuilt else {
@@ -161,7 +161,7 @@ impl<'a> Adoption<'a> {
                     &object,
                     "ignored: its overlay IP is invalid or taken; its tasks will be stopped",
                 );
-                self.ahead.retain(|(other, _)| *other != name);
+                self.ahead_reports.retain(|(other, _)| *other != name);
                 continue;
             };
             if let Some(change) = describe_node(self.old.node(name), &node) {

@@ -37,7 +37,7 @@ pub(super) fn restore(
         return Err(Refusal::invalid("as_workload", problem));
     }
 
-    restore_as(state, name, subject, workload)
+    restore_as_new_workload(state, name, subject, workload)
 }
 
 /// Stops the original task if it is running, and marks it to be restored from the checkpoint at its
@@ -57,8 +57,9 @@ fn restore_in_place(
 
     state.edit_task(id, |task| {
         task.restore = Some(name.clone());
-        if task.suspended.take().is_some() {
-            // Clear the status message about the suspension.
+        // A restore ends a suspension, and with it the status message about it.
+        if task.suspended.is_some() {
+            task.suspended = None;
             task.observed.message.clear();
         }
     });
@@ -69,7 +70,7 @@ fn restore_in_place(
 
 /// After a node reboot, restores the node's tasks from the checkpoints that would be used if the
 /// node were lost.
-pub(super) fn restore_after_reboot(state: &mut State, node: &NodeName) {
+pub(super) fn restore_checkpoints_after_reboot(state: &mut State, node: &NodeName) {
     let chosen = state.tasks_on(node).filter_map(|task| after_reboot(state, task));
     let names: Vec<CheckpointName> = chosen.map(|checkpoint| checkpoint.name.clone()).collect();
     for name in names {
@@ -130,7 +131,7 @@ fn describe_template_change(
 }
 
 /// Creates a workload with a single task that is restored from the checkpoint.
-fn restore_as(
+fn restore_as_new_workload(
     state: &mut State,
     name: &CheckpointName,
     subject: CheckpointSubject,

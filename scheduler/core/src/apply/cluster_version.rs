@@ -24,7 +24,7 @@ pub(super) fn raise(state: &mut State, to: ClusterVersion) -> OpResult {
 
 pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) -> OpResult {
     let known = members.iter().all(|name| state.node(name).is_some());
-    if members.is_empty() || !known || state.witnesses().is_full() {
+    if members.is_empty() || !known || state.witnesses().has_too_many_old_sets() {
         return Err(stale_assumption("the proposed witness set is valid".into()));
     }
 

@@ -6,7 +6,7 @@ use dray_model::ids::NodeName;
 use dray_model::maintenance::Maintenance;
 use dray_model::node::DrainDeadline;
 
-use super::volume_replicas::require_fresh_snapshot;
+use super::volume_replicas::with_replica_resync_due;
 use super::{daemons, stale_assumption};
 use crate::outcome::{BlockedTask, OpResult, Reply};
 use crate::state::State;
@@ -75,7 +75,7 @@ fn start_draining(state: &mut State, name: &NodeName) -> OpResult {
         let idle = VolumeGroup::on_node(state, name)
             .filter(|group| group.is_idle() && group.has_replicas());
         for volume in idle.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
-            state.put_volume(require_fresh_snapshot(state, volume));
+            state.put_volume(with_replica_resync_due(state, volume));
         }
     }
 
@@ -104,7 +104,7 @@ pub(super) fn drain_within(
     let now_ms = state.clock_ms();
     let mut at_ms = now_ms.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
 
-    // A node can't postpone a user's deadline.
+    // A node's shutdown can't postpone a deadline that is still ahead, such as a user's.
     if is_shutdown
         && let Some(earlier) = node.drain_deadline
         && earlier.at_ms > now_ms

@@ -10,8 +10,8 @@ use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, Vol
 
 use super::abort::abort_of_task;
 use super::stale_assumption;
-use super::volume_bases::{self, keep_or_discard};
-use super::volume_replicas::{existing_group, release_replicas, require_fresh_snapshot};
+use super::volume_bases::{self, give_up_copy};
+use super::volume_replicas::{existing_group, release_replicas, with_replica_resync_due};
 use super::volumes::{detach, detach_with_warning, put_without_replicas};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
@@ -40,12 +40,12 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     }
 
     let primary = state.require_node(&group.first().node)?;
-    check_has_ended(state, task, primary).map_err(refuse)?;
+    check_task_cannot_write(state, task, primary).map_err(refuse)?;
 
     // The time of the last write tells the user how much data the failover loses. Unless its node
     // is lost and its lease has expired, the task may have written until now.
     let now_ms = state.clock_ms();
-    let last_write_ms = group.last_write_ms().unwrap_or(now_ms).min(now_ms);
+    let last_write_ms = group.lost_primary_writes_until_ms().unwrap_or(now_ms).min(now_ms);
 
     // A task without a lease normally waits for its lost node, which may still run it. If an
     // operator has declared the machine off, release the task so that it can be placed elsewhere.
@@ -59,13 +59,13 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
         state.edit_task(task, |task| task.desired = DesiredState::Stop);
     }
 
-    recover_volumes(state, task, last_write_ms);
+    promote_replicas_or_detach(state, task, last_write_ms);
     Ok(Reply::Done)
 }
 
 /// Checks that a task can no longer write to its volumes on `primary`. The error tells the user
 /// what to do.
-fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), String> {
+fn check_task_cannot_write(state: &State, id: &TaskId, primary: &Node) -> Result<(), String> {
     // Nothing can write if the task doesn't exist, or is vacant: no node has the right to run it.
     let Some(task) = state.task(id).filter(|task| !state.is_vacant(task)) else { return Ok(()) };
     let name = &primary.name;
@@ -105,7 +105,7 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
         } else {
             // The task may have kept writing, cut off from the cluster, until the machine was shut
             // down.
-            recover_volumes(state, &first.task, state.clock_ms());
+            promote_replicas_or_detach(state, &first.task, state.clock_ms());
         }
     }
 
@@ -133,7 +133,7 @@ fn forget_copies_on(state: &mut State, node: &NodeName) {
 /// Recovers a task's volumes after their node is lost: promotes their replicas to primary if these
 /// are complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in
 /// case it comes back. `last_write_ms` is the latest time at which the task may have written.
-fn recover_volumes(state: &mut State, slot: &TaskId, last_write_ms: u64) {
+fn promote_replicas_or_detach(state: &mut State, slot: &TaskId, last_write_ms: u64) {
     // Abort any migration of the task, because it may be writing to the replica that is promoted.
     if let Some(task) = state.task(slot).cloned() {
         abort_of_task(state, &task, "the task's volumes are failing over");
@@ -213,18 +213,23 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
 
     // If the workload asks for replicas, the old primary becomes the replica, and is in sync.
     // Otherwise the replica existed only for this move, and the old primary is given up.
-    let is_replicated = group.policy().is_some();
+    let wants_replicas = group.policy().is_some();
     for mut volume in group.to_vec() {
-        let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
-        state.info(&volume.id, "Migrated", format!("from {} to {node}", volume.node));
+        let Some(replica) = volume.replica.take() else { continue };
+        state.info(&volume.id, "Migrated", format!("from {} to {}", volume.node, replica.node));
 
-        let volume = if is_replicated {
+        let volume = if wants_replicas {
             let in_sync = true;
             demote_primary(state, volume, in_sync)
         } else {
             release_all_copies(state, volume)
         };
-        state.put_volume(Volume { node, dir, destination: None, ..volume });
+        state.put_volume(Volume {
+            node: replica.node,
+            dir: replica.dir,
+            destination: None,
+            ..volume
+        });
     }
 
     Ok(Reply::Done)
@@ -274,7 +279,7 @@ fn release_all_copies(state: &mut State, volume: Volume) -> Volume {
 
 fn release_primary(state: &mut State, mut volume: Volume) -> Volume {
     let Volume { node, dir, .. } = volume.clone();
-    keep_or_discard(state, &mut volume, node, dir);
+    give_up_copy(state, &mut volume, node, dir);
     volume
 }
 
@@ -295,7 +300,7 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> O
 
     check_can_move(state, id, &group, node)?;
     for volume in group.to_vec() {
-        let volume = require_fresh_snapshot(state, volume);
+        let volume = with_replica_resync_due(state, volume);
         let destination = Some(to.clone());
         state.put_volume(Volume { destination, replication_error: None, ..volume });
     }
@@ -326,7 +331,7 @@ fn check_can_move(
         return Err(Refusal::VolumeNodeLost { id: id.clone(), node: source.clone() });
     }
 
-    if !target.is_schedulable() || !group.fits(target) {
+    if !target.is_schedulable() || !group.fits_disk_of(target) {
         return refuse(format!(
             "can't be moved to {to}: the node is lost, cordoned or has insufficient disk capacity"
         ));

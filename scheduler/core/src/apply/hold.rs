@@ -31,9 +31,9 @@ const REPORTED_VOLUMES_MAX: usize = 2_000;
 /// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users
 /// can still inspect tasks and export their data, and admins can revoke access that the old log has
 /// brought back.
-pub(super) fn check_not_blocked(state: &State, op: &Op) -> Result<(), Refusal> {
+pub(super) fn check_allowed_by_hold(state: &State, op: &Op) -> Result<(), Refusal> {
     if matches!(op, Op::IfMatch { .. } | Op::Transaction { .. }) {
-        return op.nested().iter().try_for_each(|step| check_not_blocked(state, step));
+        return op.nested().iter().try_for_each(|step| check_allowed_by_hold(state, step));
     }
 
     let is_harmless = users::is_about_user(op)

@@ -21,15 +21,15 @@ pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
 
     // The cluster may already have this content under this name, now or from an earlier import. The
     // image then keeps the nodes that hold it, and stays charged to the same namespace.
-    let pinned = image::pinned(reference, digest);
-    let known = state.image(&pinned);
+    let name_with_digest = image::pinned(reference, digest);
+    let known = state.image(&name_with_digest);
     let charge = known.map_or(&imported.charge, |image| &image.charge).clone();
     let mut holders = known.map(|image| image.holders.clone()).unwrap_or_default();
     holders.insert(node.clone());
 
-    // Content that had lost this name is stored under the key `pinned`. It gets the name back, so
+    // Content that had lost this name is stored under `name_with_digest`. It gets the name back, so
     // remove that record, if there is one.
-    state.remove_image(&pinned);
+    state.remove_image(&name_with_digest);
     state.put_image(Image {
         reference: reference.to_owned(),
         digest: digest.to_owned(),

@@ -21,7 +21,7 @@ use crate::state::State;
 
 /// Stores a job and starts a run of its newest revision. A run that is still active is marked as
 /// failed.
-pub(super) fn put_run(state: &mut State, mut workload: Workload) {
+pub(super) fn put_job_and_start_run(state: &mut State, mut workload: Workload) {
     let started_ms = state.clock_ms();
     let first = TaskId { workload: workload.name.clone(), slot: 0 };
     if let Some(last) =
@@ -45,7 +45,7 @@ pub(super) fn start_run(state: &mut State, name: &WorkloadName, due_ms: u64) -> 
     let old = due(state, name, due_ms)?;
     let revision = old.revision + 1;
     let etag = state.applied().to_string();
-    put_run(state, Workload { revision, etag, scheduled_ms: due_ms, ..old });
+    put_job_and_start_run(state, Workload { revision, etag, scheduled_ms: due_ms, ..old });
     state.info(name, "RunStarted", format!("revision: {revision}"));
     Ok(Reply::Done)
 }

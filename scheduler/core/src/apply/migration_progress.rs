@@ -158,7 +158,7 @@ fn commit(state: &mut State, mut migration: Migration) {
 
     // An earlier, committed migration of the task may still wait for a report from its target. That
     // node loses the task now, so stop waiting for it.
-    cancel_target_work(state, &task.id);
+    stop_waiting_for_migration_targets(state, &task.id);
     super::failover::move_volumes_to_target(state, &migration);
 
     // The target owns the task at a new fencing epoch. Record that epoch with the node loss policy
@@ -277,7 +277,7 @@ fn finish(state: &mut State, id: MigrationId) {
 /// Stops waiting for the target nodes of a task's committed migrations, because the task gets a new
 /// owner or has none. A source node that was waiting for the target's report then continues to
 /// clean up.
-pub(super) fn cancel_target_work(state: &mut State, task: &TaskId) {
+pub(super) fn stop_waiting_for_migration_targets(state: &mut State, task: &TaskId) {
     finish_where(state, |state, migration| {
         migration.task == *task && state.is_cleaned(migration.id)
     });
@@ -299,7 +299,7 @@ pub(super) fn cancel_work_of_vacant_tasks(state: &mut State) {
         .collect();
 
     for task in vacant {
-        cancel_target_work(state, &task);
+        stop_waiting_for_migration_targets(state, &task);
     }
 }
 

@@ -12,8 +12,8 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 /// Refuses an operation that adds something to a namespace that doesn't exist or is being deleted.
-pub(super) fn check_all_open(state: &State, op: &Op) -> Result<(), Refusal> {
-    for name in added_to(op) {
+pub(super) fn check_namespaces_open(state: &State, op: &Op) -> Result<(), Refusal> {
+    for name in namespaces_added_to(op) {
         if state.namespace(name).is_some() || !creates(op, name) {
             check_open(state, name)?;
         }
@@ -46,10 +46,10 @@ fn creates(op: &Op, name: &str) -> bool {
     clippy::wildcard_enum_match_arm,
     reason = "the other operations add nothing, or are the planner's"
 )]
-fn added_to(op: &Op) -> BTreeSet<&str> {
+fn namespaces_added_to(op: &Op) -> BTreeSet<&str> {
     match op {
         Op::IfMatch { .. } | Op::Transaction { .. } => {
-            op.nested().iter().flat_map(added_to).collect()
+            op.nested().iter().flat_map(namespaces_added_to).collect()
         }
         Op::ApplyWorkload { name, .. }
         | Op::ScaleWorkload { name, .. }

@@ -29,7 +29,7 @@ pub(super) fn unpublish_taken_ports(
     let mut taken = Vec::new();
     for port in template.containers.iter_mut().flat_map(|container| &mut container.ports) {
         if let Some(number) = port.publish
-            && state.rival(&Claim::Port(port.protocol, number), name.as_str()).is_some()
+            && state.rival_claimant(&Claim::Port(port.protocol, number), name.as_str()).is_some()
         {
             port.publish = None;
             taken.push(number);

@@ -25,7 +25,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     // `node.off` means that an operator has asserted that the machine runs nothing. Only then can a
     // task fail over to its volume replicas without loss.
     let mut tasks_at_risk = owned_tasks(state, name);
-    tasks_at_risk.retain(|task| loses_something(state, task, node.off));
+    tasks_at_risk.retain(|task| is_harmed_by_node_deletion(state, task, node.off));
     if !force && !tasks_at_risk.is_empty() {
         return Err(Refusal::NodeHasTasks { node: name.clone(), tasks: tasks_at_risk });
     }
@@ -54,7 +54,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
 }
 
 /// Whether a task would lose something if its node were deleted.
-fn loses_something(state: &State, id: &TaskId, is_node_off: bool) -> bool {
+fn is_harmed_by_node_deletion(state: &State, id: &TaskId, is_node_off: bool) -> bool {
     let Some(task) = state.task(id) else { return false };
     if state.is_daemon_task(task) || state.is_done(task) {
         return false;

@@ -9,10 +9,10 @@ use dray_model::node_probe::{NodeFault, NodeProbe, ProbeFailures};
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 
 use super::abort::abort_where;
-use super::checkpoint_restore::restore_after_reboot;
+use super::checkpoint_restore::restore_checkpoints_after_reboot;
 use super::checkpoints::fail_where;
 use super::cluster_version::init_witnesses;
-use super::volume_replicas::require_fresh_snapshot;
+use super::volume_replicas::with_replica_resync_due;
 use super::{daemons, draining, stale_assumption};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
@@ -83,7 +83,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     }
 
     let was_lost = old.liveness == Liveness::Lost;
-    let mut node = ready_again(&old, info, state.clock_ms());
+    let mut node = reregistered_record(&old, info, state.clock_ms());
     // A drain's deadline doesn't outlast a reboot.
     let ended_deadline = if has_rebooted { node.drain_deadline.take() } else { None };
     if node != old {
@@ -97,7 +97,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
 
     set_silent(state, &name, false);
     if has_rebooted {
-        restore_after_reboot(state, &name);
+        restore_checkpoints_after_reboot(state, &name);
         record_reboot(state, &old);
         resync_replicas_on(state, &name);
     }
@@ -109,7 +109,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
 }
 
 /// Returns the record of a known node that has registered again, with the description `info`.
-fn ready_again(old: &Node, info: &NodeInfo, now_ms: u64) -> Node {
+fn reregistered_record(old: &Node, info: &NodeInfo, now_ms: u64) -> Node {
     let has_rebooted = old.info.boot_id != info.boot_id;
     let was_lost = old.liveness == Liveness::Lost;
     let mut node = Node {
@@ -172,7 +172,7 @@ fn resync_replicas_on(state: &mut State, name: &NodeName) {
         .flat_map(|group| group.to_vec())
         .collect();
     for volume in replicated_here {
-        state.put_volume(require_fresh_snapshot(state, volume));
+        state.put_volume(with_replica_resync_due(state, volume));
     }
 }
 
@@ -409,13 +409,13 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
         let since_ms = old_faults.get(probe).map_or(state.clock_ms(), |old| old.since_ms);
         faults.insert(probe.clone(), NodeFault { message: message.clone(), since_ms });
 
-        if !old_faults.contains_key(probe) && state.is_relevant(probe) {
+        if !old_faults.contains_key(probe) && state.is_probe_relevant(probe) {
             state.warn(name, &format!("{}Failed", probe.condition()), message);
         }
     }
 
     for probe in old_faults.keys() {
-        if !failures.contains_key(probe) && state.is_relevant(probe) {
+        if !failures.contains_key(probe) && state.is_probe_relevant(probe) {
             state.info(
                 name,
                 &format!("{}Recovered", probe.condition()),

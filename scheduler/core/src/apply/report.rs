@@ -66,11 +66,12 @@ fn apply_task_report(state: &mut State, node: &NodeName, report: &TaskReport) {
         return;
     }
 
-    // `task.restore` names a checkpoint to start from, and is cleared once the task runs. But a
-    // task that is to stop still runs its old processes: a user has requested the restore since it
-    // started, so the restore stays pending for the next epoch.
-    let is_running = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
-    let restored_from = if is_running { task.restore.clone() } else { None };
+    // `task.restore` names a checkpoint to start from, and is cleared once the task runs. When a
+    // user restores a running task, the task must stop first. Until it has stopped, `Running`
+    // refers to its old processes, so the restore stays pending for the next epoch.
+    let is_running_as_desired =
+        new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
+    let restored_from = if is_running_as_desired { task.restore.clone() } else { None };
 
     // A container, such as a sidecar, can restart without a change of the task's phase.
     let has_restarted_in_place = old.phase == new.phase && old.restarts < new.restarts;

@@ -147,7 +147,7 @@ fn propagate_change(
     for workload in users {
         let name = &workload.name;
         let is_updated_in_place =
-            state.repin(name, |template| change.repinned(template, OnChange::Update));
+            state.repin_secrets(name, |template| change.repinned(template, OnChange::Update));
         if is_updated_in_place {
             effects.push(format!("workload/{name} receives the updated files without a restart"));
         }
@@ -191,7 +191,7 @@ fn revise_if_changed(state: &mut State, old: &Workload, template: Template) -> O
 
     let revision = old.revision + 1;
     let etag = state.applied().to_string();
-    state.keep_template(name, revision, template.into());
+    state.put_template(name, revision, template.into());
     put_revision(state, old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Apply);
 
     state.info(

@@ -9,7 +9,7 @@ use dray_model::{DesiredState, Task, TaskPhase};
 
 use super::abort::abort_of_task;
 use super::checkpoints::fail_of_task;
-use super::migration_progress::{cancel_target_work, finish_all};
+use super::migration_progress::{finish_all, stop_waiting_for_migration_targets};
 use super::{stale_assumption, volumes};
 use crate::checkpoints::{StartSource, start_source};
 use crate::outcome::{OpResult, Reply};
@@ -54,7 +54,7 @@ pub(super) fn put_new(
         devices: DeviceRange::default(),
         floating_ip: None,
         node: None,
-        epoch: Epoch(0),
+        epoch: Epoch::UNPLACED,
         desired: DesiredState::Run,
         stop_index: 0,
         observed: TaskStatus::pending(now_ms, ""),
@@ -107,7 +107,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     // Give the task and its volumes to the node.
     state.epoch_grants_mut().assign(id, placed.epoch, spec.node_loss(), spec.lease_ms());
     // The task has a new owner, so its earlier migrations must stop waiting for their targets.
-    cancel_target_work(state, id);
+    stop_waiting_for_migration_targets(state, id);
     volumes::place(state, &placed, &spec.template, node);
     state.put_task(placed);
 

@@ -12,14 +12,14 @@ use super::daemons::reassign_slots_of;
 use super::network::unpublish_taken_ports;
 use super::revisions::put_revision;
 use super::stale_assumption;
-use super::workloads::{check_feasible, editable, unchanged, updated};
+use super::workloads::{check_feasible, require_editable, unchanged, updated};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
 
 /// Completes a rollout once all tasks run the new revision.
 pub(super) fn complete(state: &mut State, name: &WorkloadName, revision: u64) -> OpResult {
-    let workload = active_rollout(state, name, revision)?;
+    let workload = require_updating_workload(state, name, revision)?;
     state.put_workload(Workload { rollout: None, ..workload });
     state.info(name, "UpToDate", format!("all tasks run revision {revision}"));
     Ok(Reply::Done)
@@ -33,7 +33,7 @@ pub(super) fn fail(
     revision: u64,
     failure: &TaskFailure,
 ) -> OpResult {
-    let mut workload = active_rollout(state, name, revision)?;
+    let mut workload = require_updating_workload(state, name, revision)?;
     if let Some(record) = workload.revisions.get_mut(&revision) {
         record.failure = Some(failure.clone());
     }
@@ -88,7 +88,7 @@ fn pause_failed_update(state: &mut State, workload: Workload, message: String) -
 /// Rolls back to revision `to` at a user's request. Defaults to the latest earlier revision that
 /// didn't fail.
 pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> OpResult {
-    let old = editable(state, name)?;
+    let old = require_editable(state, name)?;
     let current_origin = old.revisions.get(&old.revision).map(|known| known.origin);
     let to = match (to, current_origin) {
         (Some(to), _) => to,
@@ -136,12 +136,13 @@ fn roll_back(
     }
 
     // Another workload may have published one of the earlier revision's ports since. That must not
-    // block an automatic rollback.
-    if let RevisionOrigin::Rollback { .. } = origin {
+    // block an automatic rollback. Nodes publish the ports that the spec has.
+    let is_automatic = matches!(origin, RevisionOrigin::Rollback { .. });
+    if is_automatic {
         unpublish_taken_ports(state, &old.name, &mut template);
     }
 
-    state.keep_template(&old.name, revision, pinned);
+    state.put_template(&old.name, revision, pinned);
     let spec = WorkloadSpec { template, ..old.spec.clone() };
     let etag = state.applied().to_string();
     put_revision(state, old, Workload { spec, revision, etag, ..old.clone() }, origin);
@@ -151,7 +152,7 @@ fn roll_back(
 
 /// Pauses or resumes a rolling update.
 pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -> OpResult {
-    let old = editable(state, name)?;
+    let old = require_editable(state, name)?;
     let rollout = old.rollout.ok_or_else(|| Refusal::NoUpdate { name: name.clone() })?;
     if rollout.paused == paused {
         return Ok(unchanged());
@@ -168,7 +169,11 @@ pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -
 }
 
 /// Returns the workload if its rollout to `revision` is in progress and not paused.
-fn active_rollout(state: &State, name: &WorkloadName, revision: u64) -> Result<Workload, Refusal> {
+fn require_updating_workload(
+    state: &State,
+    name: &WorkloadName,
+    revision: u64,
+) -> Result<Workload, Refusal> {
     let workload = state.require_workload(name)?.clone();
     let is_active =
         workload.revision == revision && workload.rollout.is_some_and(|rollout| !rollout.paused);

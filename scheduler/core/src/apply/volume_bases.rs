@@ -31,7 +31,7 @@ pub(super) fn claim(state: &mut State, migration: &Migration) {
 }
 
 /// Keeps what an aborted migration has sent, for the next attempt.
-pub(super) fn release(state: &mut State, migration: &Migration) {
+pub(super) fn keep_received_copies(state: &mut State, migration: &Migration) {
     let target = &migration.target;
     let has_started =
         migration.history.iter().any(|entered| entered.phase == MigrationPhase::Reserved);
@@ -50,14 +50,9 @@ pub(super) fn release(state: &mut State, migration: &Migration) {
 
 /// Gives up a former primary or replica. It stays as a base if the volume is on its way to that
 /// node, or may return after a drain.
-pub(super) fn keep_or_discard(
-    state: &mut State,
-    volume: &mut Volume,
-    node: NodeName,
-    dir: VolumeDir,
-) {
+pub(super) fn give_up_copy(state: &mut State, volume: &mut Volume, node: NodeName, dir: VolumeDir) {
     let is_drained = state.node(&node).is_some_and(|node| node.draining);
-    give_up(state, volume, node, dir, is_drained);
+    keep_as_base_or_discard(state, volume, node, dir, is_drained);
 }
 
 /// Gives up a replica whose replacement is complete. That may have taken longer than its node's
@@ -69,13 +64,13 @@ pub(super) fn keep_superseded(
     dir: VolumeDir,
 ) {
     let may_return = state.node(&node).is_some_and(|node| node.draining || node.is_ready());
-    give_up(state, volume, node, dir, may_return);
+    keep_as_base_or_discard(state, volume, node, dir, may_return);
 }
 
 /// Turns the copy of a volume in `dir` on `node` into a base, or else discards it. It is kept if
 /// the volume is migrating to that node, or `may_return` there. A detached volume has no task to
 /// migrate with, so its copy is always discarded.
-fn give_up(
+fn keep_as_base_or_discard(
     state: &mut State,
     volume: &mut Volume,
     node: NodeName,

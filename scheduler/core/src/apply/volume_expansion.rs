@@ -86,6 +86,7 @@ pub(super) fn check_expandable(
     Refusal::check_violations(violations)
 }
 
+/// Tells the user that a volume's node lacks the disk space to expand it, and what to do.
 /// `node_growth_bytes` is `growth_bytes` plus the growth of earlier volumes on the same node.
 fn describe_shortage(
     volume: &Volume,
@@ -113,13 +114,13 @@ fn describe_shortage(
 /// Expands the volumes of a workload's tasks to the sizes in the template.
 pub(super) fn expand_all(state: &mut State, workload: &Workload, template: &Template) {
     for Expansion { volume, wanted, .. } in expansions(state, workload, template) {
-        state.put_volume(expanded(volume, &wanted));
+        state.put_volume(expanded_for_mount(volume, &wanted));
     }
 }
 
 /// Returns the volume with at least the requested size and with the requested disk reservation. If
 /// its replica then no longer fits on the replica's node, the planner replaces it.
-pub(super) fn expanded(volume: Volume, wanted: &VolumeMount) -> Volume {
+pub(super) fn expanded_for_mount(volume: Volume, wanted: &VolumeMount) -> Volume {
     let size_bytes = volume.size_bytes.max(wanted.size.0);
     Volume {
         size_bytes,

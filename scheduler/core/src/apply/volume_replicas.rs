@@ -9,7 +9,7 @@ use dray_model::ids::NodeName;
 use dray_model::{Node, Volume, VolumeDir, VolumeId, VolumeReplica};
 
 use super::stale_assumption;
-use super::volume_bases::{self, keep_or_discard};
+use super::volume_bases::{self, give_up_copy};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -18,7 +18,8 @@ use crate::volume_replication::VolumeGroup;
 /// Starts replicating the volume `id` and the other volumes of its task to `node`.
 pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResult {
     let group = existing_group(state, id)?;
-    let can_hold = state.is_ready(node) && state.node(node).is_some_and(|node| group.fits(node));
+    let can_hold =
+        state.is_ready(node) && state.node(node).is_some_and(|node| group.fits_disk_of(node));
     let is_already_there = group.replica_node() == Some(node) || group.first().node == *node;
     // The planner has checked both, so a failure means that the state has changed since. The
     // message states the assumption that no longer holds.
@@ -26,7 +27,7 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
         return Err(stale_assumption(format!("volume {id} can be replicated to {node}")));
     }
 
-    let task_could_start = group.suits_task(state.require_node(node)?);
+    let task_could_start = group.task_could_run_on(state.require_node(node)?);
     for volume in group.to_vec() {
         retarget(state, volume, node);
     }
@@ -55,7 +56,7 @@ fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
         } else {
             // This copy is no longer a replica. It is deleted, unless the volume may soon move to
             // its node, where it would shorten the transfer.
-            keep_or_discard(state, &mut volume, replica.node, replica.dir);
+            give_up_copy(state, &mut volume, replica.node, replica.dir);
         }
     }
 
@@ -65,7 +66,7 @@ fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
             state.info(&volume.id, "Replicating", format!("creating a replica on {node}"));
             // An outdated copy on that node (a base) is reused, so that less has to be sent.
             let dir = volume_bases::take(&mut volume, node)
-                .unwrap_or_else(|| volume.dir.for_replica(unique_entry(state)));
+                .unwrap_or_else(|| volume.dir.for_replica(unique_log_entry_number(state)));
             VolumeReplica { node: node.clone(), dir, at_ms: None, in_sync: false }
         }
     };
@@ -80,7 +81,7 @@ fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
 
 /// A unique number for the Raft log entry being applied. It combines the entry's index with the
 /// log's generation, because a log restored from backup reuses indexes.
-fn unique_entry(state: &State) -> u64 {
+fn unique_log_entry_number(state: &State) -> u64 {
     state.identity().generation().saturating_sub(1) * 1_000_000_000 + state.applied()
 }
 
@@ -102,7 +103,7 @@ pub(super) fn stop(state: &mut State, id: &VolumeId) -> OpResult {
 /// Gives up a volume's replicas. The caller must store or remove the returned volume.
 pub(super) fn release_replicas(state: &mut State, mut volume: Volume) -> Volume {
     for replica in [volume.replica.take(), volume.retired_replica.take()].into_iter().flatten() {
-        keep_or_discard(state, &mut volume, replica.node, replica.dir);
+        give_up_copy(state, &mut volume, replica.node, replica.dir);
     }
     Volume { replication_error: None, ..volume }
 }
@@ -124,7 +125,7 @@ pub(super) fn open_for_writing(state: &State, mut volume: Volume) -> Volume {
 /// Forces another sync of an unused volume's replica before the volume moves to the replica's node.
 /// The replica may have been marked in sync for months, and its node's disk may have been replaced
 /// since.
-pub(super) fn require_fresh_snapshot(state: &State, volume: Volume) -> Volume {
+pub(super) fn with_replica_resync_due(state: &State, volume: Volume) -> Volume {
     Volume { destination: volume.destination.clone(), ..open_for_writing(state, volume) }
 }
 
@@ -146,7 +147,8 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
                 // The replica has every write if the volume was idle during the snapshot, and no
                 // task has been placed with it since, which would have raised its generation.
                 let in_sync = *idle_generation == Some(volume.generation);
-                // A repeated report must not take the replica back to an older snapshot.
+                // A repeated report must not take the replica out of sync, or back to an older
+                // snapshot.
                 let is_newer =
                     !replica.in_sync && replica.at_ms.is_none_or(|known_ms| known_ms < *at_ms);
                 if in_sync || is_newer {
@@ -158,7 +160,7 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
             // A replica that is in sync lacks nothing, so a failure to update it is ignored.
             ReplicationOutcome::Failed { reason } if volume.node == *node && !replica.in_sync => {
                 let volume = volume.clone();
-                set_error(state, volume, reason);
+                record_replication_error(state, volume, reason);
             }
             ReplicationOutcome::Stored { .. }
             | ReplicationOutcome::Failed { .. }
@@ -190,7 +192,7 @@ fn mark_missing(state: &mut State, node: &NodeName, dir: &VolumeDir) {
             replica.in_sync = false;
         }
     }
-    let volume = require_fresh_snapshot(state, volume);
+    let volume = with_replica_resync_due(state, volume);
 
     state.warn(
         &volume.id,
@@ -236,14 +238,14 @@ fn record_snapshot(state: &mut State, mut volume: Volume, copy: VolumeReplica) {
 /// Records the planner's reason why the replicas of a task's volumes are missing or lagging.
 pub(super) fn record_error(state: &mut State, id: &VolumeId, reason: &str) -> OpResult {
     for volume in existing_group(state, id)?.to_vec() {
-        set_error(state, volume, reason);
+        record_replication_error(state, volume, reason);
     }
     Ok(Reply::Done)
 }
 
 /// Stores a volume's latest replication error. Only the first error since the last replicated
 /// snapshot emits an event.
-fn set_error(state: &mut State, volume: Volume, reason: &str) {
+fn record_replication_error(state: &mut State, volume: Volume, reason: &str) {
     if volume.replication_error.is_none() {
         let message = match volume.replicas().find(|replica| replica.at_ms.is_some()) {
             Some(replica) => {

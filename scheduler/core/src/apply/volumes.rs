@@ -20,7 +20,7 @@ use dray_model::volume::PROJECT_LABEL;
 use dray_model::{Task, TaskPhase, Volume, VolumeDir, VolumeId};
 
 use super::namespaces::check_within;
-use super::volume_expansion::expanded;
+use super::volume_expansion::expanded_for_mount;
 use super::volume_replicas::{existing_group, open_for_writing, release_replicas};
 use super::{stale_assumption, volume_bases};
 use crate::command::ImportedVolume;
@@ -67,7 +67,7 @@ fn ensure_volumes(
             let dir = VolumeDir::new(&id, state.clock_ms(), epoch);
             Volume::new(id, node.clone(), dir, wanted.size.0, state.clock_ms())
         });
-        state.put_volume(expanded(volume, wanted));
+        state.put_volume(expanded_for_mount(volume, wanted));
     }
 }
 
@@ -223,7 +223,7 @@ pub fn assume_reassigned(state: &mut State, volumes: &[(VolumeId, VolumeId)]) {
     }
 
     // These are no changes of the command that is rehearsed next.
-    state.measure_changes();
+    state.update_footprints();
     state.take_changes();
 }
 
@@ -247,12 +247,8 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
     // Some of the directories may already be recorded as volumes, and must not be recorded twice.
     // Either an earlier attempt of this request recorded them, or the agent has reconnected since
     // it stored them, and they were recorded as found volumes (unknown volumes on a node's disk).
-    let record_of = |volume: &ImportedVolume| {
-        state.volumes().records().values().find(|known| known.dir == volume.dir)
-    };
-    let first_record = imported.iter().find_map(record_of);
-    let recorded_number = first_record.and_then(|known| known.id.number()?.parse::<u32>().ok());
-    let unrecorded: Vec<_> = imported.iter().filter(|volume| record_of(volume).is_none()).collect();
+    let unrecorded: Vec<_> =
+        imported.iter().filter(|volume| volume_in_dir(state, &volume.dir).is_none()).collect();
 
     // If the state knows a directory, but not as a volume, then the imported volume has since been
     // moved (leaving a replica or base) or deleted. Refuse to record it as a volume again.
@@ -263,27 +259,42 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
 
     // The volumes stay together: either all get their requested names, or all are detached.
     let keeps_names = unrecorded.len() == imported.len()
-        && !imported.iter().any(|volume| is_taken(state, slot, &volume.id, node));
-    // Detached volumes share one number. Reuse the number of the already recorded volumes, unless
-    // one of the resulting names is taken.
-    let is_unused_number = |number: &u32| {
-        unrecorded.iter().all(|volume| state.volume(&volume.id.detached(*number)).is_none())
-    };
+        && !imported.iter().any(|volume| is_name_unavailable(state, slot, &volume.id, node));
     let number =
-        recorded_number.filter(is_unused_number).unwrap_or_else(|| free_number(state, slot));
+        reusable_number(state, imported, &unrecorded).unwrap_or_else(|| free_number(state, slot));
 
     for ImportedVolume { id, dir, size_bytes } in unrecorded {
         let id = if keeps_names { id.clone() } else { id.detached(number) };
         state.info(&id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
+        // The volume has data, so its node must never replace it with an empty one.
         state.put_volume(Volume { used: true, ..volume });
     }
 
     Ok(Reply::Done)
 }
 
+fn volume_in_dir<'a>(state: &'a State, dir: &VolumeDir) -> Option<&'a Volume> {
+    state.volumes().records().values().find(|known| known.dir == *dir)
+}
+
+/// Returns the number under which some of the `imported` volumes are already recorded as detached,
+/// if the `unrecorded` rest can join them without taking another volume's name.
+fn reusable_number(
+    state: &State,
+    imported: &[ImportedVolume],
+    unrecorded: &[&ImportedVolume],
+) -> Option<u32> {
+    let recorded = imported.iter().find_map(|volume| volume_in_dir(state, &volume.dir))?;
+    let number: u32 = recorded.id.number()?.parse().ok()?;
+    let are_names_free =
+        unrecorded.iter().all(|volume| state.volume(&volume.id.detached(number)).is_none());
+
+    are_names_free.then_some(number)
+}
+
 /// Whether a volume that is imported on `node` for the task `slot` can't have the name `id`.
-fn is_taken(state: &State, slot: &TaskId, id: &VolumeId, node: &NodeName) -> bool {
+fn is_name_unavailable(state: &State, slot: &TaskId, id: &VolumeId, node: &NodeName) -> bool {
     if let Some(number) = id.number() {
         return state.volumes().all_of_slot(slot).any(|other| other.id.number() == Some(number));
     }

@@ -13,7 +13,7 @@ use dray_model::{Volume, Workload};
 
 use super::checkpoints::forget_failed;
 use super::daemons::{assign_slots, reassign_slots_of};
-use super::jobs::put_run;
+use super::jobs::put_job_and_start_run;
 use super::revisions::put_revision;
 use super::spec_diff::changed_fields;
 use super::{network, secret_checks, stale_assumption, volume_expansion, volumes};
@@ -41,7 +41,7 @@ pub(super) fn apply(
         return create(state, name, labels, &spec);
     }
 
-    let old = editable(state, name)?;
+    let old = require_editable(state, name)?;
     check_same_kind(&old.spec, &spec)?;
     if old.spec.template != spec.template {
         // Only checked for a changed template: after a rollback, the current one may request less
@@ -111,7 +111,7 @@ fn with_autoscaled_replicas(spec: WorkloadSpec, old: Option<&Workload>) -> Workl
 }
 
 pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32) -> OpResult {
-    let old = editable(state, name)?;
+    let old = require_editable(state, name)?;
     check_scales(&old)?;
     if old.spec.replicas == replicas {
         return Ok(unchanged());
@@ -126,7 +126,7 @@ pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32) -> Op
 /// Starts a rolling restart: creates a new workload revision with the same template, which makes
 /// the planner replace all tasks.
 pub(super) fn restart(state: &mut State, name: &WorkloadName) -> OpResult {
-    let old = editable(state, name)?;
+    let old = require_editable(state, name)?;
     let revision = old.revision + 1;
     let etag = state.applied().to_string();
     let new = Workload { revision, etag, ..old.clone() };
@@ -233,8 +233,7 @@ pub(super) fn put_new(
             let daemon_slots = assign_slots(state, &workload);
             state.put_workload(Workload { daemon_slots, ..workload });
         }
-        // Storing a job also starts its first run.
-        WorkloadKind::Job => put_run(state, workload),
+        WorkloadKind::Job => put_job_and_start_run(state, workload),
     }
 
     state.info(name, "Created", describe_scale(spec));
@@ -242,7 +241,11 @@ pub(super) fn put_new(
 
 /// Stores a workload's next revision. For a job, this starts a new run.
 fn put_next_revision(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
-    if new.spec.kind.is_job() { put_run(state, new) } else { put_revision(state, old, new, origin) }
+    if new.spec.kind.is_job() {
+        put_job_and_start_run(state, new)
+    } else {
+        put_revision(state, old, new, origin)
+    }
 }
 
 /// Describes a workload's task count or schedule for an event message.
@@ -259,7 +262,7 @@ fn describe_scale(spec: &WorkloadSpec) -> String {
 /// restart policy creates a new revision instead of being applied in place.
 fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
     if old.spec.kind.is_job() {
-        return old.run().is_some_and(|run| run.failure.is_some());
+        return old.latest_run().is_some_and(|run| run.failure.is_some());
     }
     let failed = old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
     failed || state.tasks_of(&old.name).any(|task| state.is_done(task))
@@ -628,7 +631,7 @@ fn check_fields(name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) -> Re
 }
 
 /// Returns a copy of a workload that a user may change, because it isn't being deleted.
-pub(super) fn editable(state: &State, name: &WorkloadName) -> Result<Workload, Refusal> {
+pub(super) fn require_editable(state: &State, name: &WorkloadName) -> Result<Workload, Refusal> {
     let workload = state.require_workload(name)?;
     if workload.deleting {
         Err(Refusal::BeingDeleted { name: name.clone() })

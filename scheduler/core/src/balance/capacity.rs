@@ -46,7 +46,7 @@ pub(super) fn free_capacity(planner: &mut Planner<'_>) {
     for (task, constraints) in unschedulable {
         // With too little search budget left, a search for migrations could fail although one would
         // help, and tasks would be preempted needlessly.
-        if planner.is_done() || planner.search_budget < SEARCH_BUDGET / 2 {
+        if planner.is_out_of_budget() || planner.search_budget < SEARCH_BUDGET / 2 {
             return;
         }
         make_room(planner, task, &constraints);
@@ -77,7 +77,7 @@ fn make_room(planner: &mut Planner<'_>, pending: &Task, constraints: &Constraint
 
     // Preempt only once migrations have had a fair chance. If this round couldn't try all candidate
     // nodes, later rounds try other ones, so the task waits longer before it preempts.
-    let tried_all_nodes = !planner.is_done() && nodes.len() <= NODES_TRIED;
+    let tried_all_nodes = !planner.is_out_of_budget() && nodes.len() <= NODES_TRIED;
     let delay_ms = if tried_all_nodes { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS };
     if waited_ms >= delay_ms {
         migrate_or_preempt(planner, pending, constraints, &nodes);
@@ -135,13 +135,13 @@ fn reserve_for_pending_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Co
 
     let mut unschedulable = Vec::new();
     for workload in by_priority(state) {
-        let mut answered: Vec<TaskRequirements> = Vec::new();
+        let mut already_checked: Vec<TaskRequirements> = Vec::new();
         for (task, needs) in tasks_to_place(state, workload).take(PENDING_TASKS_MAX) {
             // A task is tied to a node if it is pinned to it, or if tasks were preempted there for
             // it (the nominated node). Once an untied task fits now or fits nowhere, that holds for
             // all untied tasks with the same requirements, so those are skipped.
-            let is_untied = needs.pinned.is_none() && task.nominated_node.is_none();
-            if is_untied && answered.iter().any(|sibling| needs.equals_sibling(sibling)) {
+            let is_untied = needs.pinned_node.is_none() && task.nominated_node.is_none();
+            if is_untied && already_checked.iter().any(|sibling| needs.equals_sibling(sibling)) {
                 continue;
             }
 
@@ -150,6 +150,7 @@ fn reserve_for_pending_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Co
                 continue;
             }
 
+            // A task that fits now waits for no departure, so nothing is reserved for it.
             let fits_now = state
                 .nodes()
                 .values()
@@ -159,7 +160,7 @@ fn reserve_for_pending_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Co
             }
 
             if is_untied {
-                answered.push(constraints.needs.clone());
+                already_checked.push(constraints.needs.clone());
             }
             if !fits_now {
                 unschedulable.push((task, constraints));
@@ -175,7 +176,9 @@ fn reserve_for_pending_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Co
 fn candidate_nodes<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> Vec<&'a Node> {
     let mut nodes = Vec::new();
     for node in planner.state.nodes().values() {
-        if planner.may_use(&node.name) && is_only_crowded(&planner.snapshot, constraints, node) {
+        if planner.has_required_metrics(&node.name)
+            && is_only_crowded(&planner.snapshot, constraints, node)
+        {
             nodes.push(node);
         }
     }
@@ -227,7 +230,7 @@ fn try_fit_by_migration<'a>(
         // `attempt` works on a copy of the planner, and keeps it only on success.
         let fits = planner.attempt(|trial| {
             vacate(trial, constraints, node, |trial, task| {
-                !trial.is_done() && migrate_away(trial, task, &reason).is_ok()
+                !trial.is_out_of_budget() && migrate_away(trial, task, &reason).is_ok()
             })
         });
         if fits {
@@ -345,10 +348,12 @@ impl Preemptor<'_> {
 
 /// Removes tasks from a node until the pending task fits, then reserves the capacity for it.
 ///
-/// `try_remove` plans one task's departure, and returns whether it could. The result is false if
-/// the task can't be made to fit with at most `DISPLACED_MAX` removals. It is also false if the
-/// task fits without any removal, because then there is nothing to plan. After a false result, the
-/// caller must discard `planner`, which may hold some of the changes.
+/// `constraints` are the pending task's. `try_remove` plans the departure of one of the node's
+/// tasks, and returns whether it could.
+///
+/// Returns whether this yielded a plan. There is none if the pending task needs more than
+/// `DISPLACED_MAX` removals, or fits without any. The caller must then discard `planner`, which may
+/// hold some of the changes.
 fn vacate<'a>(
     planner: &mut Planner<'a>,
     constraints: &Constraints,

@@ -32,8 +32,8 @@ const MEASURED_MIN_MS: u64 = 300_000;
 const NODES_TRIED: usize = 3;
 
 pub(super) fn consolidate(planner: &mut Planner<'_>) {
-    while !planner.is_done() && activate_node(planner) {}
-    while !planner.is_done() && !planner.is_quiet && empty_one(planner) {}
+    while !planner.is_out_of_budget() && activate_node(planner) {}
+    while !planner.is_out_of_budget() && !planner.in_quiet_hours && empty_one(planner) {}
 }
 
 /// Returns the schedulable nodes with recent metrics.
@@ -74,7 +74,7 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
 
     let mut tried = 0;
     for &(node, load) in &in_use {
-        if tried == NODES_TRIED || planner.is_done() {
+        if tried == NODES_TRIED || planner.is_out_of_budget() {
             break;
         }
 
@@ -171,7 +171,7 @@ struct Target<'a> {
 }
 
 /// Returns the node where a task adds the least contention and, on a tie, the fullest. The node
-/// must meet the task's soft placement rules as well as `source` does.
+/// must meet the task's soft placement rules at least as well as `source` does.
 fn cheapest_target<'a>(
     planner: &Planner<'a>,
     constraints: &Constraints,
@@ -201,11 +201,12 @@ fn cheapest_target<'a>(
 
     // Of the soft rule penalty, compare only the part that matters more than load: the user's
     // rules, and whether the node already runs a task of the same workload.
-    let source_penalty = constraints.soft_rule_penalty(snapshot, source).outranking_load();
+    let source_penalty = constraints.soft_rule_penalty(snapshot, source).part_ranked_before_load();
     targets.into_iter().find(|target| {
-        constraints.soft_rule_penalty(snapshot, target.node).outranking_load() <= source_penalty
+        constraints.soft_rule_penalty(snapshot, target.node).part_ranked_before_load()
+            <= source_penalty
             && constraints.check(snapshot, target.node, Horizon::Now).is_ok()
-            && planner.accepts(constraints, target.node)
+            && planner.is_eligible_target(constraints, target.node)
     })
 }
 

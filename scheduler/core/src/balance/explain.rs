@@ -11,7 +11,7 @@ use super::capacity::PREEMPTION_DELAY_MAX_MS;
 use super::planner::Planner;
 use super::relief::{cores, explain_no_relief, percent};
 use super::rules::{check_current_node, migrate_away};
-use super::{RebalanceTrigger, expected_freeze_ms, run_passes};
+use super::{RebalanceTrigger, expected_freeze_ms, run_balancer_passes};
 use crate::command::PlannedMigration;
 use crate::load::{ClusterLoad, TaskLoad};
 use crate::place::mebibytes;
@@ -58,7 +58,7 @@ fn with_margin(amount: u64, unit: u64) -> u64 {
 
 /// Explains a task's placement, and why the balancer will or won't migrate it.
 pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64) -> Explanation {
-    let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
+    let mut planner = run_balancer_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     // A vacant task is waiting to be placed, even if its record still names its last node.
     let node = if state.is_vacant(task) { None } else { state.node_of(task) };
     let assessed = node.and_then(|node| assess_node(&planner, node));
@@ -84,7 +84,7 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
             lines.push(("Node", format!("{}: {}", node.name, describe_load(assessed.as_ref()))));
             lines.extend(failing_probes(state, node));
 
-            lines.push(verdict(&mut planner, task, node));
+            lines.push(explain_decision(&mut planner, task, node));
             tasks.push(assess_task(&mut planner, task, node));
         }
     }
@@ -101,7 +101,7 @@ fn capacity_outlook(planner: &Planner<'_>, loads: &ClusterLoad, task: &Task) -> 
     }
 
     let later_ms = planner.now_ms + PREEMPTION_DELAY_MAX_MS;
-    let later = run_passes(planner.state, loads, later_ms, RebalanceTrigger::Automatic);
+    let later = run_balancer_passes(planner.state, loads, later_ms, RebalanceTrigger::Automatic);
     match remedy(&later, task) {
         Some(remedy) => format!("{remedy}, unless capacity is freed within a minute"),
         None => "no further migration or preemption would make the task fit".into(),
@@ -117,7 +117,7 @@ fn failing_probes(state: &State, node: &Node) -> Vec<Line> {
 
 /// Explains a node's load, and the balancer's decision for each of its busiest tasks.
 pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64) -> Explanation {
-    let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
+    let mut planner = run_balancer_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     let assessed = assess_node(&planner, node);
     let mut lines = vec![("Load", describe_load(assessed.as_ref()))];
     for why in reasons_to_refuse_tasks(node) {
@@ -136,7 +136,7 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
     let mut tasks = Vec::new();
     for task in busiest_tasks(&planner, node) {
         tasks.push(assess_task(&mut planner, task, node));
-        let (topic, text) = verdict(&mut planner, task, node);
+        let (topic, text) = explain_decision(&mut planner, task, node);
         let cpu = cores(planner.snapshot.demand(task).current_cores());
         lines.push((topic, format!("{} ({cpu}): {text}", task.id)));
     }
@@ -175,8 +175,8 @@ fn busiest_tasks<'a>(planner: &Planner<'a>, node: &Node) -> Vec<&'a Task> {
     tasks
 }
 
-/// Returns the event that put a task on its node, and any later preemptions and the latest aborted
-/// migration.
+/// Returns the event that put a task on its node, and any later preemptions. An aborted migration
+/// is included only if it is newer than all of those.
 fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Line> + use<'a> {
     let object = format!("task/{}", task.id);
     let mut lines = Vec::new();
@@ -185,7 +185,6 @@ fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = 
     let events = state.events().iter().rev();
     for event in events.filter(|event| event.object == object && event.at_ms >= task.created_ms) {
         match event.reason.as_str() {
-            // An abort is shown only if nothing newer is.
             "MigrationAborted" if lines.is_empty() => {
                 lines.push(("Aborted", event.message.clone()))
             }
@@ -226,7 +225,7 @@ fn describe_load(node: Option<&NodeAssessment>) -> String {
 
 /// Says what the balancer does with a task on `node`, and why: the task is migrating, is planned
 /// to, or stays.
-fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
+fn explain_decision<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
     if let Some(migration) = task.migration.and_then(|id| planner.state.migration(id)) {
         return (
             "Migrating",
@@ -243,9 +242,9 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
         );
     }
 
-    let rules_met = check_current_node(planner, task, node);
+    let placement_check = check_current_node(planner, task, node);
     let migratable = planner.check_migratable(task);
-    if let Err(violation) = rules_met {
+    if let Err(violation) = placement_check {
         let reason = MigrationReason::Placement { detail: violation.to_string() };
         // Try the migration on a copy of the planner, only to learn what prevents it.
         let why = match migrate_away(&mut planner.clone(), task, &reason) {
@@ -294,7 +293,7 @@ fn balancer_mode_note(planner: &Planner<'_>) -> Option<Line> {
     let mode = planner.state.balancer().mode;
     let note = if !mode.migrates() {
         format!("mode is `{mode}`: only `clusterctl rebalance` starts migrations")
-    } else if planner.is_quiet {
+    } else if planner.in_quiet_hours {
         let why =
             if planner.state.open_maintenance().is_some() { "maintenance" } else { "quiet hours" };
         format!("{why}: no migrations for CPU contention or spread")

@@ -66,7 +66,7 @@ pub(super) struct Planner<'a> {
     pub(super) now_ms: u64,
     /// Whether the balancer's quiet hours, in which it doesn't migrate tasks for CPU contention or
     /// spread, are in effect.
-    pub(super) is_quiet: bool,
+    pub(super) in_quiet_hours: bool,
     /// Whether this balancing plan's migrations are the last alternative to preempting tasks. If
     /// so, conditions that merely defer a migration are ignored.
     pub(super) is_last_resort: bool,
@@ -81,7 +81,7 @@ pub(super) struct Planner<'a> {
     migrations_by_node: BTreeMap<&'a NodeName, u32>,
     /// Nodes to avoid as migration targets because they recently failed to prepare migrations; see
     /// [`failing_targets`].
-    failing: BTreeSet<&'a NodeName>,
+    failing_targets: BTreeSet<&'a NodeName>,
 }
 
 impl<'a> Planner<'a> {
@@ -106,7 +106,8 @@ impl<'a> Planner<'a> {
             snapshot: ClusterSnapshot::with_loads(state, loads),
             budgets: DisruptionBudgets::new(state),
             now_ms,
-            is_quiet: trigger == RebalanceTrigger::Automatic && is_quiet_period(state, now_ms),
+            in_quiet_hours: trigger == RebalanceTrigger::Automatic
+                && is_quiet_period(state, now_ms),
             is_last_resort: false,
             search_budget: SEARCH_BUDGET,
             plan: BalancePlan::default(),
@@ -118,7 +119,7 @@ impl<'a> Planner<'a> {
                 RebalanceTrigger::User(max_migrations) => max_migrations.min(MIGRATIONS_MAX),
             },
             migrations_by_node,
-            failing: failing_targets(state, now_ms),
+            failing_targets: failing_targets(state, now_ms),
         }
     }
 
@@ -152,7 +153,7 @@ impl<'a> Planner<'a> {
 
     /// Whether the current balancing pass must stop, because it may examine no more nodes or plan
     /// no more migrations.
-    pub(super) fn is_done(&self) -> bool {
+    pub(super) fn is_out_of_budget(&self) -> bool {
         self.search_budget == 0 || self.migrations_left == 0
     }
 
@@ -181,9 +182,9 @@ impl<'a> Planner<'a> {
                 .is_none_or(|turns| *turns < MIGRATIONS_PER_NODE_MAX)
     }
 
-    /// Whether the balancing plan may migrate tasks to or from a node. Automatic plans require
-    /// recent metrics from the node.
-    pub(super) fn may_use(&self, node: &NodeName) -> bool {
+    /// Whether enough is known about a node's load to migrate tasks to or from it. Only automatic
+    /// plans require recent metrics.
+    pub(super) fn has_required_metrics(&self, node: &NodeName) -> bool {
         self.trigger != RebalanceTrigger::Automatic || self.snapshot.load(node).is_some()
     }
 
@@ -215,14 +216,14 @@ impl<'a> Planner<'a> {
                 .into())
         } else if source.draining {
             Err(format!("the drain of {} is responsible for migrating it", source.name))
-        } else if source.silent || !self.may_use(&source.name) {
+        } else if source.silent || !self.has_required_metrics(&source.name) {
             Err(format!("{} has reported no recent metrics", source.name))
-        } else if let Some(follower) = self.follower(task, &source.name) {
+        } else if let Some(follower) = self.follower_left_behind(task, &source.name) {
             Err(format!(
                 "{follower} must run with it (`affinity.with`); migrate both with `clusterctl \
                  migrate --group`"
             ))
-        } else if constraints.counts_held_task(&self.snapshot) {
+        } else if constraints.depends_on_planned_placement(&self.snapshot) {
             Err("its placement rules depend on a pending task, which must be placed first".into())
         } else if !self.budgets.allows(task) {
             Err("its workload's disruption budget (`disruptionBudget`) is used up".into())
@@ -263,7 +264,7 @@ impl<'a> Planner<'a> {
     /// Returns a workload that must run on the same node as `task` (`affinity.with`), and whose
     /// rule would break if `task` left. `None` if the node violates the task's own placement rules,
     /// which take precedence.
-    fn follower(&self, task: &Task, node: &NodeName) -> Option<&WorkloadName> {
+    fn follower_left_behind(&self, task: &Task, node: &NodeName) -> Option<&WorkloadName> {
         let name = &task.id.workload;
         let is_last = self.snapshot.count(node, name, Horizon::AfterDepartures) <= 1;
         if !is_last {
@@ -274,16 +275,16 @@ impl<'a> Planner<'a> {
             let other = self.state.workload(other);
             other.is_some_and(|other| other.spec.template.affinity.with.contains(name))
         })?;
-        if is_misplaced(self.state, task) { None } else { Some(follower) }
+        if violates_labels_or_taints(self.state, task) { None } else { Some(follower) }
     }
 
     /// Whether the balancer may use `target` for a task. The node must already have been ranked or
     /// have passed [`Constraints::check`].
-    pub(super) fn accepts(&self, constraints: &Constraints, target: &Node) -> bool {
+    pub(super) fn is_eligible_target(&self, constraints: &Constraints, target: &Node) -> bool {
         let precopies =
             |source| best_tracking(source, &target.info.capabilities) != DirtyTracking::None;
-        self.may_use(&target.name)
-            && !self.failing.contains(&target.name)
+        self.has_required_metrics(&target.name)
+            && !self.failing_targets.contains(&target.name)
             && constraints.needs.restore.as_ref().is_some_and(|restore| precopies(&restore.source))
     }
 
@@ -312,7 +313,7 @@ impl<'a> Planner<'a> {
         target: &NodeName,
         source_cores: f32,
     ) -> f32 {
-        let bytes = constraints.needs.volumes.bytes_to(target);
+        let bytes = constraints.needs.volumes.bytes_to_send_to(target);
         let Some(source) = constraints.needs.source_node.as_ref().filter(|_| bytes > 0) else {
             return 0.0;
         };
@@ -389,7 +390,7 @@ fn is_quiet_period(state: &State, now_ms: u64) -> bool {
 }
 
 /// Whether a task's node violates its node selector, required node affinity or tolerations.
-pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
+pub(super) fn violates_labels_or_taints(state: &State, task: &Task) -> bool {
     state.node_of(task).zip(state.template_of(task)).is_some_and(|(node, template)| {
         check_selector(&template.node_selector, node).is_err()
             || check_affinity(&template.affinity, node).is_err()

@@ -21,6 +21,8 @@ use crate::place::{Constraints, Horizon, mebibytes};
 /// [`TARGET_BATCH_SIZE`] nodes at a time, least loaded first. Both are judgments: larger values
 /// find better pairs, but use up a round's search budget sooner.
 const CANDIDATE_TASKS: usize = 12;
+/// Number of further tasks considered for migration, from those that would help the least.
+const SMALL_CANDIDATE_TASKS: usize = 4;
 const TARGET_BATCH_SIZE: usize = 16;
 /// Maximum number of migration target nodes searched when placement rules or resource reservations
 /// exclude the least loaded ones.
@@ -37,7 +39,7 @@ struct Candidate<'a> {
     task: &'a Task,
     demand: Demand,
     /// Reduction in contention cost on the source node, minus the cost of the migration itself.
-    relief: f32,
+    net_relief: f32,
     constraints: Constraints,
 }
 
@@ -54,7 +56,7 @@ struct GainfulMigration<'a, 'c> {
 enum TargetObjection {
     MemoryShortage,
     SoftRules,
-    /// See [`Planner::accepts`].
+    /// See [`Planner::is_eligible_target`].
     NotAccepted,
 }
 
@@ -128,7 +130,7 @@ pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
 fn is_contended(planner: &Planner<'_>, node: &Node) -> bool {
     let Some(load) = planner.snapshot.load(&node.name) else { return false };
 
-    if planner.is_quiet {
+    if planner.in_quiet_hours {
         load.is_short_of_memory()
     } else {
         load.cost() > planner.min_price(load.cores)
@@ -149,7 +151,7 @@ pub(super) fn relieve_onto<'a>(
     }
 
     let mut gained = 0.0;
-    while !planner.is_done()
+    while !planner.is_out_of_budget()
         && let Some((_, Reverse(index))) = queue.pop()
     {
         let source = sources[index];
@@ -217,7 +219,7 @@ fn search_migration<'a, 'c>(
         .collect();
 
     for batch in targets.chunks(TARGET_BATCH_SIZE) {
-        let migrations = gainful_migrations(planner, source_load, candidates, batch);
+        let migrations = gainful_migrations_best_first(planner, source_load, candidates, batch);
         // The budget is in examined nodes. Each migration to check counts as a quarter of a node.
         planner.spend_search_budget(TARGET_BATCH_SIZE + migrations.len() / 4);
 
@@ -226,7 +228,7 @@ fn search_migration<'a, 'c>(
                 return Some(migration);
             }
         }
-        if planner.is_done() {
+        if planner.is_out_of_budget() {
             break;
         }
     }
@@ -239,20 +241,19 @@ fn search_migration<'a, 'c>(
 fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> Vec<Candidate<'a>> {
     let mut helping = helpful_departures(planner, source, load);
 
-    // The list starts with the largest relief. Those tasks may be too large for every target, so
-    // reverse the rest of the list, to consider the smallest tasks next.
+    // The list starts with the largest net relief. Those tasks may be too large for every target,
+    // so reverse the rest of the list, to consider the smallest tasks next.
     if let Some(rest) = helping.get_mut(CANDIDATE_TASKS..) {
         rest.reverse();
     }
 
     let mut candidates = Vec::new();
-    for (task, demand, relief) in helping {
+    for (task, demand, net_relief) in helping {
         match planner.check_migratable(task) {
-            Ok(constraints) => candidates.push(Candidate { task, demand, relief, constraints }),
+            Ok(constraints) => candidates.push(Candidate { task, demand, net_relief, constraints }),
             Err(why) => planner.record_blocked(task, |_| why),
         }
-        // The four extra places are for tasks from the small end of the list.
-        if candidates.len() == CANDIDATE_TASKS + 4 {
+        if candidates.len() == CANDIDATE_TASKS + SMALL_CANDIDATE_TASKS {
             break;
         }
     }
@@ -260,8 +261,8 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
     candidates
 }
 
-/// Returns the tasks whose departure would save more than it costs, each with its demand and the
-/// net saving. The largest saving comes first.
+/// Returns the tasks whose departure would bring more relief than its price, each with its demand
+/// and the relief net of the price. The largest net relief comes first.
 fn helpful_departures<'a>(
     planner: &Planner<'a>,
     source: &Node,
@@ -277,10 +278,10 @@ fn helpful_departures<'a>(
 
         // Startup inflates a task's CPU usage, but a memory shortage can't wait for more metrics.
         let trusts_metrics = measured.span_ms >= MEASURED_MIN_MS || load.is_short_of_memory();
-        let saving = load.cost() - load.without(&measured.demand).cost();
-        let relief = saving - planner.price(task, load.cores);
-        if trusts_metrics && relief > 0.0 {
-            helping.push((task, measured.demand, relief));
+        let relief = load.cost() - load.without(&measured.demand).cost();
+        let net_relief = relief - planner.price(task, load.cores);
+        if trusts_metrics && net_relief > 0.0 {
+            helping.push((task, measured.demand, net_relief));
         }
     }
 
@@ -289,7 +290,7 @@ fn helpful_departures<'a>(
 }
 
 /// Returns the migrations of `candidates` to `targets` that would gain something, best first.
-fn gainful_migrations<'a, 'c>(
+fn gainful_migrations_best_first<'a, 'c>(
     planner: &Planner<'a>,
     source_load: &NodeLoad,
     candidates: &'c [Candidate<'a>],
@@ -303,12 +304,11 @@ fn gainful_migrations<'a, 'c>(
         }
 
         for candidate in candidates {
-            // `candidate.relief` is already net of the migration's price, except for copying
-            // volumes, which depends on the target.
+            // `net_relief` doesn't account for copying volumes, whose price depends on the target.
             let added_cost = target_load.added_cost(&candidate.demand, source_load);
             let volume_price =
                 planner.volume_price(&candidate.constraints, &target.name, source_load.cores);
-            let gain = candidate.relief - added_cost - volume_price;
+            let gain = candidate.net_relief - added_cost - volume_price;
             if gain > 0.0 {
                 migrations.push(GainfulMigration { gain, candidate, target, target_load });
             }
@@ -364,7 +364,7 @@ fn objection(
         Some(TargetObjection::MemoryShortage)
     } else if !is_urgent && constraints.worsens_soft_rules(snapshot, source, target) {
         Some(TargetObjection::SoftRules)
-    } else if !planner.accepts(constraints, target) {
+    } else if !planner.is_eligible_target(constraints, target) {
         Some(TargetObjection::NotAccepted)
     } else {
         None
@@ -436,7 +436,7 @@ pub(super) fn explain_no_relief(
     }
 
     // During the balancer's quiet hours, only a memory shortage causes migrations.
-    if planner.is_quiet && !load.is_short_of_memory() {
+    if planner.in_quiet_hours && !load.is_short_of_memory() {
         return "CPU contention causes no migrations at the moment".into();
     }
 

@@ -8,7 +8,7 @@ use dray_model::balancer::BalancerMode;
 use dray_model::spec::WorkloadKind;
 use dray_model::{MigrationReason, Node, Task, TaskPhase, Template, Workload, WorkloadName};
 
-use super::planner::{Planner, is_misplaced};
+use super::planner::{Planner, violates_labels_or_taints};
 use crate::load::{COST_KNEE, NodeLoad};
 use crate::place::{Constraints, Ranking, SoftRulePenalty, TaskRequirements};
 use crate::refusal::PlacementBlocker;
@@ -21,14 +21,17 @@ const RECENT_MIGRATIONS_MAX: f32 = 2.5;
 
 /// Plans migrations for the running tasks whose nodes violate their hard placement rules.
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
+    // The pass may run out of search budget, so longer lists start at a different item in each
+    // round.
+    const UNROTATED_WORKLOADS_MAX: usize = 8;
+    const UNROTATED_TASKS_MAX: usize = 64;
+
     let state = planner.state;
     let has_taints = state.nodes().values().any(|node| !node.taints.is_empty());
     let workloads = non_daemon_workloads(state)
         .filter(|workload| has_taints || may_have_hard_rules(&workload.spec.template))
         .collect();
-    // The pass may run out of search budget, so long lists of workloads and of tasks start at a
-    // different item in each round.
-    let mut workloads = planner.rotated_if_longer_than(workloads, 8);
+    let mut workloads = planner.rotated_if_longer_than(workloads, UNROTATED_WORKLOADS_MAX);
 
     // When two tasks must be separated, the one with the lower priority migrates.
     workloads.sort_by_key(|workload| workload.spec.priority);
@@ -39,11 +42,11 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
             template.affinity.names_workloads() || !template.topology_spread.is_empty();
         // The full check is costly. If only the node matters, a cheap one rules out most tasks.
         let suspects = running_tasks(state, workload)
-            .filter(|(task, _)| depends_on_other_tasks || is_misplaced(state, task))
+            .filter(|(task, _)| depends_on_other_tasks || violates_labels_or_taints(state, task))
             .collect();
 
-        for (task, node) in planner.rotated_if_longer_than(suspects, 64) {
-            if planner.is_done() {
+        for (task, node) in planner.rotated_if_longer_than(suspects, UNROTATED_TASKS_MAX) {
+            if planner.is_out_of_budget() {
                 return;
             }
             if let Err(violation) = check_current_node(planner, task, node) {
@@ -149,7 +152,8 @@ pub(super) fn migrate_away<'a>(
 ) -> Result<(), String> {
     let constraints = planner.check_migratable(task)?;
     let ranking = planner.rank(constraints);
-    let target = ranking.nodes().find(|node| planner.accepts(&ranking.constraints, node));
+    let target =
+        ranking.nodes().find(|node| planner.is_eligible_target(&ranking.constraints, node));
     let target = target.ok_or_else(|| format!("no other node can run it: {}", ranking.tally()))?;
     let is_planned = planner.migrate(task, &target.name, reason.clone());
     is_planned.then_some(()).ok_or_else(|| "the plan has reached its migration limit".into())
@@ -174,7 +178,7 @@ pub(super) fn improve_soft_rules(planner: &mut Planner<'_>) {
         .filter(|one| has_soft_rules(&one.spec.template) || crowded.contains(&one.name))
         .collect();
     for workload in planner.rotated_if_longer_than(improvable, 2) {
-        while !planner.is_done() && improve(planner, workload) {}
+        while !planner.is_out_of_budget() && improve_workload(planner, workload) {}
     }
 }
 
@@ -184,24 +188,25 @@ fn has_soft_rules(template: &Template) -> bool {
 
 /// Plans one migration that makes a workload meet its soft placement rules better, trying its
 /// worst-placed tasks first. Returns whether a migration was planned.
-fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
+fn improve_workload<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
 
     let mut tasks: Vec<_> = running_tasks(planner.state, workload)
-        .filter(|(task, _)| is_settled(planner, task))
+        .filter(|(task, _)| may_migrate_for_soft_rule(planner, task))
         .filter(|(_, node)| planner.is_below_migration_limit(&node.name))
         .collect();
     // The budget bounds the work of one balancing round, so charge it for scoring these tasks.
     planner.spend_search_budget(tasks.len() / 2);
 
     let needs = TaskRequirements::of_spec(&workload.spec);
-    let rules = Constraints::new(&planner.snapshot, &workload.name, needs);
-    // Sort the tasks by their node's penalty, the worst first, and then by their remaining backoff.
-    // Tasks on the same node have the same alternatives, so repeats of a node are dropped.
+    let constraints = Constraints::new(&planner.snapshot, &workload.name, needs);
     tasks.sort_by_cached_key(|(task, node)| {
         let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
-        (Reverse(rules.soft_rule_penalty(&planner.snapshot, node)), backoff_ms, &node.name)
+        let penalty = constraints.soft_rule_penalty(&planner.snapshot, node);
+        (Reverse(penalty), backoff_ms, &node.name)
     });
+
+    // Tasks on the same node have the same alternatives, so only the first of each node is tried.
     let mut seen_nodes = BTreeSet::new();
     tasks.retain(|&(_, node)| seen_nodes.insert(&node.name));
 
@@ -215,7 +220,7 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
 }
 
 /// Whether a task has been left alone for long enough to migrate for a soft rule.
-fn is_settled(planner: &Planner<'_>, task: &Task) -> bool {
+fn may_migrate_for_soft_rule(planner: &Planner<'_>, task: &Task) -> bool {
     task.migration_history.recent(planner.now_ms) < RECENT_MIGRATIONS_MAX
         && !task.migration_history.is_placed_by_user(planner.now_ms)
         && !planner.displaced.contains(&task.id)
@@ -230,8 +235,9 @@ fn improve_task<'a>(
 ) -> bool {
     let Ok(constraints) = planner.check_migratable(task) else { return false };
     let here = constraints.soft_rule_penalty(&planner.snapshot, source);
-    let is_best = here == SoftRulePenalty { unmet_preferences: 0, in_domains: 0, siblings: 0 };
-    if is_best || planner.is_done() {
+    let is_best =
+        here == SoftRulePenalty { unmet_preferences: 0, siblings_in_domains: 0, siblings: 0 };
+    if is_best || planner.is_out_of_budget() {
         return false;
     }
 
@@ -256,14 +262,16 @@ fn better_node<'a>(
     let constraints = &ranking.constraints;
 
     for node in ranking.nodes() {
-        if !planner.is_below_migration_limit(&node.name) || !planner.accepts(constraints, node) {
+        if !planner.is_below_migration_limit(&node.name)
+            || !planner.is_eligible_target(constraints, node)
+        {
             continue;
         }
 
         let there = constraints.soft_rule_penalty(&planner.snapshot, node);
-        // The ranking is sorted by this part of the penalty first, and by load only after that.
-        // Once a node is worse in this part than the current node, all the remaining ones are too.
-        if there.outranking_load() > here.outranking_load() {
+        // The ranking is sorted by this part of the penalty first, so once a node is worse in it
+        // than the current node, all the remaining ones are too.
+        if there.part_ranked_before_load() > here.part_ranked_before_load() {
             break;
         }
         if there >= here {
@@ -274,14 +282,15 @@ fn better_node<'a>(
         // relieve the shortage by migrating a task away, which would break the rule again.
         let load_with_task =
             planner.snapshot.load(&node.name).map(|load| load.with(&constraints.demand));
-        let has_memory = load_with_task.is_none_or(|load| load.memory_share() <= COST_KNEE);
+        let has_spare_memory = load_with_task.is_none_or(|load| load.memory_share() <= COST_KNEE);
 
         // Compare by the user's rules alone, leaving out the default spread (`siblings`).
-        let meets_user_rules_better =
-            (there.unmet_preferences, there.in_domains) < (here.unmet_preferences, here.in_domains);
-        let is_calm = load_with_task.is_none_or(|load| is_uncontended(planner, &load));
-        if has_memory
-            && (meets_user_rules_better || (is_calm && may_spread_to(planner, node, there)))
+        let meets_user_rules_better = (there.unmet_preferences, there.siblings_in_domains)
+            < (here.unmet_preferences, here.siblings_in_domains);
+        let stays_uncontended = load_with_task.is_none_or(|load| is_uncontended(planner, &load));
+        if has_spare_memory
+            && (meets_user_rules_better
+                || (stays_uncontended && may_spread_to(planner, node, there)))
         {
             return Some((node, there));
         }
@@ -315,7 +324,7 @@ fn describe_improvement(
     let target = &target.name;
     if there.unmet_preferences < here.unmet_preferences {
         format!("node affinity: {name} prefers {target} to {source}")
-    } else if there.in_domains < here.in_domains {
+    } else if there.siblings_in_domains < here.siblings_in_domains {
         let keys: Vec<&str> =
             workload.spec.template.topology_spread.iter().map(|rule| rule.key.as_str()).collect();
         format!(

@@ -54,6 +54,7 @@ fn drained(state: &State, node: &Node) -> Condition {
     let DrainPlan { leaving, blocked, .. } = plan_drain(ClusterSnapshot::new(state), name);
     let progress = format!("{} left to migrate from {name}", leaving.len());
 
+    // A migration to the node counts too, because it may still put a task there.
     let is_active = |m: &&Migration| !m.is_finished() && (m.source == *name || m.target == *name);
     if let Some(Migration { id, task, target, .. }) = state.migrations().values().find(is_active) {
         let message = format!("{progress}; migrating {task} to {target} ({id})");

@@ -12,7 +12,7 @@ use dray_model::update::{RevisionOrigin, TaskFailure};
 use dray_model::{Condition, Task, Workload};
 
 use super::{PROGRESSING, READY, task};
-use crate::place::replacing::replacement;
+use crate::place::replacing::next_replacement_step;
 use crate::place::{ClusterSnapshot, waiting};
 use crate::state::State;
 
@@ -62,6 +62,7 @@ impl<'a> WorkloadView<'a> {
             return Condition::unmet(READY, "TasksNotReady", self.progress());
         }
 
+        // Don't wait for a surplus task on a lost node, which can't report that it has stopped.
         let has_surplus_tasks = self
             .state
             .tasks_of(&self.workload.name)
@@ -111,7 +112,7 @@ impl<'a> WorkloadView<'a> {
 
     /// Returns the `Ready` condition of a job whose latest run, if any, hasn't failed.
     fn job_ready(&self) -> Condition {
-        let Some(run) = self.workload.run() else {
+        let Some(run) = self.workload.latest_run() else {
             return Condition::met(READY, "Scheduled", describe_next_run(self.workload));
         };
 
@@ -159,7 +160,8 @@ impl<'a> WorkloadView<'a> {
         let is_old =
             |task: &&&Task| task.revision != self.workload.revision && task.observed.is_ready();
         let next = self.tasks.iter().rfind(is_old)?;
-        let why = replacement(&ClusterSnapshot::new(self.state), self.workload, next).err()?;
+        let why =
+            next_replacement_step(&ClusterSnapshot::new(self.state), self.workload, next).err()?;
         Some(format!("; {} is {why}", next.id))
     }
 

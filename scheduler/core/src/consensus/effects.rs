@@ -29,7 +29,7 @@ pub struct Effects {
     /// watchers.
     pub applied: Vec<AppliedEntry>,
     /// A copy of the cluster state if a Raft snapshot is due, to be serialized in the background.
-    pub draft: Option<SnapshotDraft>,
+    pub snapshot_draft: Option<SnapshotDraft>,
     /// Whether the whole cluster state was replaced by a Raft snapshot from the leader. Watchers
     /// have then missed changes and must resync.
     pub restored: bool,
@@ -44,7 +44,7 @@ impl Effects {
             && self.responses.is_empty()
             && self.reads.is_empty()
             && self.applied.is_empty()
-            && self.draft.is_none()
+            && self.snapshot_draft.is_none()
             && !self.restored
     }
 }

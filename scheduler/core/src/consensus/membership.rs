@@ -35,7 +35,7 @@ impl RaftReplica {
             return Err(SubmitError::NotReady);
         }
 
-        let MembershipChange::Remove { id, unavailable } = change else { return Ok(()) };
+        let MembershipChange::Remove { id: removed, unavailable } = change else { return Ok(()) };
         // An invalid change may be proposed, because the state machine refuses it with the reason.
         let Ok(remaining) = self.state.members().with(change) else { return Ok(()) };
 
@@ -50,7 +50,7 @@ impl RaftReplica {
             return Err(SubmitError::NotReady);
         }
 
-        if *id == self.id()
+        if *removed == self.id()
             && let Some(successor) =
                 reachable_voters.into_iter().max_by_key(|id| self.replicated_index(*id))
         {
@@ -90,7 +90,7 @@ impl RaftReplica {
     }
 
     /// Passes applied membership changes to Raft. Returns whether there were any.
-    pub(super) fn reconfigure(&mut self) -> Result<bool, FatalError> {
+    pub(super) fn apply_conf_changes(&mut self) -> Result<bool, FatalError> {
         let changes = std::mem::take(&mut self.conf_changes);
         for change in &changes {
             self.raw.apply_conf_change(change).map_err(FatalError::Membership)?;

@@ -8,7 +8,7 @@ use super::log::MemoryLog;
 /// Overrides the election timeout that raft-rs drew with one derived from the seed and the term, so
 /// that simulations are reproducible. Call after every input to Raft. The timeout is constant
 /// within a term, and changes when a failed election starts a new term.
-pub(super) fn pin_election_timeout(raw: &mut RawNode<MemoryLog>, seed: u64) {
+pub(super) fn seed_election_timeout(raw: &mut RawNode<MemoryLog>, seed: u64) {
     let ticks = raw.raft.election_timeout();
     let spread = mix(seed ^ mix(raw.raft.term)) % ticks as u64;
     raw.raft.set_randomized_election_timeout(ticks + usize::try_from(spread).unwrap_or(0));

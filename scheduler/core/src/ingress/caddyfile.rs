@@ -112,7 +112,8 @@ impl Site<'_> {
             // Match the prefix itself and everything below it. The routes are sorted longest path
             // first, and Caddy doesn't reorder matchers that have two paths, so the most specific
             // route wins.
-            let exact = if prefix.is_empty() { "/" } else { prefix };
+            let is_root = prefix.is_empty();
+            let exact = if is_root { "/" } else { prefix };
             let _ = write!(
                 text,
                 "\t@route{i} path {exact} {prefix}/*\n\thandle @route{i} {{\n{body}\t}}\n"
@@ -154,8 +155,8 @@ pub fn has_its_backends(state: &State, section: &str) -> bool {
 ///
 /// Caddy asks DNS for the ready tasks (`dynamic a`), so that a task's start or stop needs no
 /// reload. If no task is ready, Caddy falls back to the service IP, and retries until one is. The
-/// fallback also applies while the agent, which answers the queries, restarts. They use TCP so that
-/// they are then refused at once.
+/// fallback also applies while the agent, which answers the queries, restarts. The queries use TCP,
+/// so that they fail at once while no agent listens.
 ///
 /// Without `stream_close_delay`, a reload would close every WebSocket. A task that is frozen or cut
 /// off delays a request by `dial_timeout`.

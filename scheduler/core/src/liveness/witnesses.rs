@@ -22,9 +22,9 @@ pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
         witness_sets.current().filter(|name| state.node(name).is_some_and(is_fit)).collect();
     let is_complete =
         retained.len() == WITNESS_COUNT && witness_sets.current().count() == WITNESS_COUNT;
-    // A complete set needs no change. And while too many earlier sets are still in use (`is_full`),
-    // no new one can be added.
-    if is_complete || witness_sets.is_full() {
+    // A complete set needs no change. A replaced set is kept until no agent uses it anymore, so a
+    // change has to wait while too many have piled up.
+    if is_complete || witness_sets.has_too_many_old_sets() {
         return None;
     }
 

@@ -39,7 +39,8 @@ struct LastReport {
     at_ms: u64,
     is_saturated: bool,
     total: TaskUsage,
-    other: UsageHistory,
+    /// The usage of the node's processes that belong to no task.
+    non_task_history: UsageHistory,
 }
 
 impl Metrics {
@@ -84,15 +85,16 @@ impl Metrics {
             }
         }
 
-        // `other` is the usage of the node's processes that belong to no task.
+        // Reports call the usage of the processes that belong to no task `other`.
         let mut non_task_history = match self.nodes.remove(name) {
-            Some(last) => last.other,
+            Some(last) => last.non_task_history,
             None => initial_history(remembered.other, capacity, now_ms),
         };
-        non_task_history.record(usage.other, false, now_ms);
+        let assume_unmet_demand = false;
+        non_task_history.record(usage.other, assume_unmet_demand, now_ms);
         self.nodes.insert(
             name.clone(),
-            LastReport { at_ms: now_ms, is_saturated, total, other: non_task_history },
+            LastReport { at_ms: now_ms, is_saturated, total, non_task_history },
         );
 
         migrated_here
@@ -107,7 +109,7 @@ impl Metrics {
     /// Returns the usage histories of a node's running tasks and of its non-task processes. `None`
     /// if the node's last report is stale.
     pub fn of_node(&self, state: &State, node: &NodeName, now_ms: u64) -> Option<UsageHistories> {
-        let other = Some(self.recent(node, now_ms)?.other.clone());
+        let other = Some(self.recent(node, now_ms)?.non_task_history.clone());
         let tasks = self
             .tasks_on(state, node, now_ms)
             .map(|(task, history)| (task.clone(), history.clone()));
@@ -180,7 +182,7 @@ impl Metrics {
 
         let cores = node.info.capacity.cpu_millis.max(1) as f32 / 1000.0;
         let memory_bytes = node.info.capacity.memory_bytes.max(1) as f32;
-        let demand = demand(&last.other, memory_bytes, now_ms);
+        let demand = demand(&last.non_task_history, memory_bytes, now_ms);
         Some(NodeLoad { cores, memory_bytes, demand, is_saturated: last.is_saturated })
     }
 

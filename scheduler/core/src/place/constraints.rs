@@ -8,7 +8,7 @@ use dray_model::placement::TopologySpread;
 use dray_model::{MemoryBytes, Node, Task};
 
 use super::snapshot::Horizon;
-use super::{ClusterSnapshot, TaskRequirements, check_feasible_with, check_node_matches};
+use super::{ClusterSnapshot, TaskRequirements, check_node_and_capacity, check_node_matches};
 use crate::load::Demand;
 use crate::refusal::PlacementBlocker;
 use crate::state::{Reservation, ResourceClaim};
@@ -36,7 +36,7 @@ pub(crate) struct Constraints {
 pub(crate) struct SoftRulePenalty {
     pub(crate) unmet_preferences: usize,
     /// Number of the workload's other tasks in the node's topology domains (zone, rack and so on).
-    pub(crate) in_domains: u64,
+    pub(crate) siblings_in_domains: u64,
     /// Number of the workload's other tasks on the node itself.
     pub(crate) siblings: u64,
 }
@@ -44,8 +44,8 @@ pub(crate) struct SoftRulePenalty {
 impl SoftRulePenalty {
     /// Returns the part of the penalty that matters more than a node's load: the user's soft rules,
     /// and whether the node already runs a task of the same workload.
-    pub(crate) fn outranking_load(self) -> (usize, u64, bool) {
-        (self.unmet_preferences, self.in_domains, self.siblings > 0)
+    pub(crate) fn part_ranked_before_load(self) -> (usize, u64, bool) {
+        (self.unmet_preferences, self.siblings_in_domains, self.siblings > 0)
     }
 }
 
@@ -147,7 +147,7 @@ impl Constraints {
     /// Whether the task's affinity or spread rules count another task whose placement is only
     /// planned. That task isn't in the replicated state yet, so `apply` would validate this task's
     /// migration without it.
-    pub(crate) fn counts_held_task(&self, snapshot: &ClusterSnapshot<'_>) -> bool {
+    pub(crate) fn depends_on_planned_placement(&self, snapshot: &ClusterSnapshot<'_>) -> bool {
         self.partners.iter().any(|partner| snapshot.held.contains(partner))
             || (self.has_topology_spread() && snapshot.held.contains(&self.workload))
     }
@@ -200,18 +200,18 @@ impl Constraints {
         when: Horizon,
     ) -> Result<(), PlacementBlocker> {
         // Refuse a node whose health probes report a fault that affects the task. A lost node's
-        // probe results are stale, so skip them, and let `check_feasible_with` report it as lost.
+        // probe results are stale, so skip them, and let the next check report it as lost.
         if node.is_ready() {
             self.check_probes(snapshot, node)?;
         }
 
-        check_feasible_with(&self.needs, node, snapshot.free(node, when))?;
+        check_node_and_capacity(&self.needs, node, snapshot.free(node, when))?;
         self.check_device_numbers(node)?;
         self.check_counted_resources(snapshot, node, when)?;
 
         // A pinned task has only one node to start on, so the rules about the other tasks there
         // (its neighbors) don't block it. It can migrate to a better node afterwards.
-        if self.needs.pinned.is_none() {
+        if self.needs.pinned_node.is_none() {
             self.check_neighbors(snapshot, node, when)?;
         }
 
@@ -275,7 +275,7 @@ impl Constraints {
     ) -> Result<(), PlacementBlocker> {
         for probe in node.faults.keys().filter(|probe| self.needs.depends_on(probe)) {
             let has_choice =
-                self.needs.pinned.is_none() && snapshot.state().failing_percent(probe) < 100;
+                self.needs.pinned_node.is_none() && snapshot.state().failing_percent(probe) < 100;
             let cuts_connections = self.needs.source_node.is_some() && *probe == NodeProbe::Overlay;
             if has_choice || cuts_connections || *probe == NodeProbe::Disk {
                 return Err(PlacementBlocker::Fault { probe: probe.clone() });
@@ -330,7 +330,11 @@ impl Constraints {
 
     /// Whether the node runs a task that must be co-located with this task's workload, but no task
     /// of that workload.
-    pub(crate) fn is_awaited(&self, snapshot: &ClusterSnapshot<'_>, node: &NodeName) -> bool {
+    pub(crate) fn has_waiting_follower(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &NodeName,
+    ) -> bool {
         let has = |workload| {
             self.count_other_tasks(snapshot, node, workload, Horizon::AfterDepartures) > 0
         };
@@ -345,7 +349,7 @@ impl Constraints {
         node: &Node,
     ) -> Result<(), PlacementBlocker> {
         // A pinned task has no other node to start on.
-        if self.needs.pinned.is_some() {
+        if self.needs.pinned_node.is_some() {
             return Ok(());
         }
 
@@ -379,8 +383,8 @@ impl Constraints {
         source: &Node,
         target: &Node,
     ) -> bool {
-        self.soft_rule_penalty(snapshot, target).outranking_load()
-            > self.soft_rule_penalty(snapshot, source).outranking_load()
+        self.soft_rule_penalty(snapshot, target).part_ranked_before_load()
+            > self.soft_rule_penalty(snapshot, source).part_ranked_before_load()
     }
 
     /// Returns by how much a node misses the task's soft placement rules (preferred nodes and
@@ -391,9 +395,9 @@ impl Constraints {
         node: &Node,
     ) -> SoftRulePenalty {
         let labels = &node.info.labels;
-        let mut in_domains = 0;
+        let mut siblings_in_domains = 0;
         for (rule, counts) in &self.domains {
-            in_domains += match labels.get(&rule.key) {
+            siblings_in_domains += match labels.get(&rule.key) {
                 Some(value) => counts.get(value).copied().unwrap_or(0),
                 // More than any real count, but small enough that the sum can't overflow.
                 None => u64::from(u32::MAX),
@@ -407,7 +411,7 @@ impl Constraints {
                 .preferred()
                 .filter(|rule| !rule.selects(labels))
                 .count(),
-            in_domains,
+            siblings_in_domains,
             siblings: self.count_other_tasks(
                 snapshot,
                 &node.name,

@@ -11,7 +11,9 @@ use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, OnTim
 use dray_model::{NodeName, Task};
 
 use super::ClusterSnapshot;
-use super::transfer::{LinkRates, TransferEstimate, finished, transfer_time};
+use super::transfer::{
+    LinkRates, TransferEstimate, successful_migrations_newest_first, transfer_time,
+};
 use crate::state::State;
 
 /// What a migration takes of the drain's time besides its transfer, with several at once. An
@@ -35,7 +37,7 @@ pub(crate) struct TimeSlot<'a> {
     /// Whether a migration would miss the deadline.
     pub(crate) is_late: bool,
     /// Whether a blocker that the periodic preflight check has found rules out a migration.
-    pub(crate) trusts_preflight: bool,
+    pub(crate) heeds_preflight_blocker: bool,
 }
 
 impl TimeSlot<'_> {
@@ -46,7 +48,7 @@ impl TimeSlot<'_> {
 
 /// Returns a slot for each task, with its estimated transfer time and no time limit. That is the
 /// whole plan of a drain without a deadline, and the starting point of [`schedule`].
-pub(super) fn unlimited<'a>(
+pub(super) fn slots_without_time_limit<'a>(
     snapshot: &ClusterSnapshot<'a>,
     tasks: Vec<&'a Task>,
 ) -> Vec<TimeSlot<'a>> {
@@ -62,7 +64,7 @@ pub(super) fn unlimited<'a>(
             transfer: estimate(snapshot, &rates, task, target).duration,
             overrides: MigrationOverrides::default(),
             is_late: false,
-            trusts_preflight: true,
+            heeds_preflight_blocker: true,
         });
     }
     slots
@@ -83,7 +85,7 @@ pub(super) fn schedule<'a>(
     now_ms: u64,
 ) -> Vec<TimeSlot<'a>> {
     let state = snapshot.state();
-    let mut slots = unlimited(snapshot, tasks);
+    let mut slots = slots_without_time_limit(snapshot, tasks);
     // Migrations that have started come first, then the highest priority, then the smallest task.
     slots.sort_by_key(|slot| {
         (slot.task.migration.is_none(), Reverse(state.priority_of(slot.task)), slot.transfer)
@@ -140,7 +142,7 @@ fn set_timeouts(state: &State, slots: &mut [TimeSlot<'_>], spare_time: Duration)
 
         // A blocker from the preflight check may be just a long freeze, which these overrides
         // allow. So a task that has the time tries to migrate anyway.
-        slot.trusts_preflight = slot.is_late;
+        slot.heeds_preflight_blocker = slot.is_late;
     }
 }
 
@@ -186,13 +188,14 @@ pub(super) fn estimate(
     let state = snapshot.state();
     let volumes = snapshot.volumes(task);
     let (volume_bytes, rate) = match task.node.as_ref().zip(target) {
-        Some((source, target)) => (volumes.bytes_to(target), rates.between(source, target)),
-        None => (volumes.least_bytes(state), rates.typical()),
+        Some((source, target)) => (volumes.bytes_to_send_to(target), rates.between(source, target)),
+        None => (volumes.least_bytes_to_send(state), rates.typical()),
     };
     let rate = policy(state, task).bandwidth.map_or(rate, |limit| limit.0.min(rate));
 
     // The size of the files outside of volumes is known only from the task's last migration.
-    let last_migration = finished(state).find(|migration| migration.task == task.id);
+    let last_migration =
+        successful_migrations_newest_first(state).find(|migration| migration.task == task.id);
     let file_bytes = last_migration
         .map_or(0, |last| last.stats.bytes.files.saturating_sub(last.stats.volume_bytes));
     let bytes = (snapshot.demand(task).memory_bytes as u64)

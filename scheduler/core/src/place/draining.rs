@@ -14,8 +14,8 @@ use super::room::Room;
 use super::transfer::{LinkRates, TransferEstimate};
 use super::{
     ClusterSnapshot, MigrationRequest, Ranking, TaskRequirements, TimeSlot, check_migration,
-    check_node_matches, check_preflight, check_schedulable, checkpointing, deadline, leftovers,
-    migration_constraints,
+    check_node_matches, check_preflight, check_schedulable, checkpointing, deadline,
+    migration_constraints, uncleaned_sources,
 };
 use crate::checkpoints::chain;
 use crate::command::Op;
@@ -68,14 +68,14 @@ pub(crate) enum Departure {
 
 impl Departure {
     /// Adds the departure to a projection of the cluster.
-    pub(crate) fn project(
+    pub(crate) fn simulate_in(
         &self,
         snapshot: &mut ClusterSnapshot<'_>,
         task: &Task,
         target: &NodeName,
     ) {
         if let Departure::MakeRoom(room) = self {
-            room.project(snapshot);
+            room.simulate_in(snapshot);
         }
         snapshot.migrate(task, target);
     }
@@ -111,7 +111,7 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
                     let estimate = deadline::estimate(&snapshot, &rates, slot.task, Some(&target));
                     plan.transfers.insert(task.clone(), (target, estimate));
                 }
-                if let Some(method_and_reason) = fallback(&slot, how) {
+                if let Some(method_and_reason) = deviation_from_precopy(&slot, how) {
                     plan.fallbacks.insert(task.clone(), method_and_reason);
                 }
                 plan.leaving.push(task);
@@ -127,7 +127,11 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
     plan
 }
 
-fn fallback(slot: &TimeSlot<'_>, departure: Departure) -> Option<(DrainMethod, String)> {
+/// Returns how a task leaves and why, unless it leaves by an ordinary migration in time.
+fn deviation_from_precopy(
+    slot: &TimeSlot<'_>,
+    departure: Departure,
+) -> Option<(DrainMethod, String)> {
     Some(match departure {
         Departure::Restart(why) => (DrainMethod::Restart, why),
         Departure::Stop(why) => (DrainMethod::Stop, why),
@@ -164,7 +168,7 @@ pub(crate) fn time_slots<'a>(
             Duration::from_millis(until.at_ms.saturating_sub(now_ms)),
             now_ms,
         ),
-        None => deadline::unlimited(snapshot, tasks),
+        None => deadline::slots_without_time_limit(snapshot, tasks),
     }
 }
 
@@ -224,7 +228,7 @@ fn move_blocker(state: &State, group: &VolumeGroup<'_>) -> Option<String> {
 }
 
 /// Checks that a drain will remove a task from its node, now or later, and reserves capacity on the
-/// target.
+/// target. Returns `None` if the task leaves by [`idle_departure`], or is blocked only for now.
 ///
 /// # Errors
 /// The reason why the task can't leave the node.
@@ -239,7 +243,7 @@ fn simulate_departure(
     check_disruption_budget(snapshot.state(), slot.task)?;
     match departure(snapshot, slot) {
         Ok((how, target)) => {
-            how.project(snapshot, slot.task, &target);
+            how.simulate_in(snapshot, slot.task, &target);
             Ok(Some((how, target)))
         }
         Err(refusal) if is_transient(snapshot.state(), slot.task, &refusal) => Ok(None),
@@ -298,7 +302,7 @@ fn migration_target(
     }
 
     let feasible = check_migration(snapshot, request)?;
-    if slot.trusts_preflight {
+    if slot.heeds_preflight_blocker {
         check_preflight(slot.task)?;
     }
     Ok(feasible.target)
@@ -426,7 +430,7 @@ fn checkpoint_base(state: &State, task: &Task) -> Option<CheckpointName> {
 fn is_being_cleaned_up(state: &State, task: &Task) -> bool {
     let open =
         |name: &NodeName| state.node(name).is_some_and(|node| check_schedulable(node).is_ok());
-    leftovers(state, &task.id).iter().any(|(name, _)| open(name))
+    uncleaned_sources(state, &task.id).iter().any(|(name, _)| open(name))
 }
 
 /// Returns the command that takes a failed or crash-looping task off a draining node. It has no

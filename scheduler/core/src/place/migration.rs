@@ -11,11 +11,11 @@ use dray_model::validate::policy_violations;
 use dray_model::{DesiredState, Liveness, Node, Task, TaskPhase};
 
 use super::params::migration_params;
-use super::waiting::reason;
+use super::waiting;
 use super::{
     ClusterSnapshot, Constraints, Horizon, Ranking, RestoreRequirements, TaskRequirements,
 };
-use crate::checkpoints::in_progress;
+use crate::checkpoints::checkpoint_in_progress;
 use crate::refusal::{PlacementBlocker, Refusal};
 use crate::state::State;
 
@@ -122,7 +122,7 @@ pub(crate) fn migration_constraints<'a>(
     let unknown = || Refusal::UnknownTask { task: id.clone() };
     let task = state.task(id).ok_or_else(unknown)?;
     let policy = policy(state, request)?;
-    let source = check_task(state, task, &policy)?;
+    let source = check_task_and_source(state, task, &policy)?;
     let template = state.template(&id.workload, task.revision).ok_or_else(unknown)?;
 
     let mut restore = RestoreRequirements {
@@ -136,8 +136,9 @@ pub(crate) fn migration_constraints<'a>(
     let mut needs = TaskRequirements::to_migrate(state, task, template, restore);
     needs.volumes = snapshot.volumes(task);
 
-    // During an update, the task may migrate to a requested node that only the workload's latest
-    // revision selects, so that it is replaced there.
+    // A rolling update may need a task's volumes on a node that only the latest revision selects.
+    // It migrates the old task there, volumes and all, before it replaces the task. So a requested
+    // target may match the latest node selector instead of the task's own.
     let latest_selector = &state.require_workload(&id.workload)?.spec.template.node_selector;
     if let Some(target) = request.target.and_then(|name| state.node(name))
         && super::check_selector(latest_selector, target).is_ok()
@@ -220,7 +221,7 @@ fn policy(state: &State, request: MigrationRequest<'_>) -> Result<MigrationPolic
 }
 
 /// Checks that a task and its source node are in a state that allows migration.
-fn check_task<'a>(
+fn check_task_and_source<'a>(
     state: &'a State,
     task: &Task,
     policy: &MigrationPolicy,
@@ -240,28 +241,29 @@ fn check_task<'a>(
     Ok(source)
 }
 
-/// Checks that a task is placed, and is not being stopped, paused, checkpointed or moved by
-/// `migration`. Returns its node.
+/// Checks that a task is placed, and is not being stopped, paused, checkpointed or migrated.
+/// Returns its node. The caller says which migration, if any, is in the way, because a checkpoint
+/// also has to wait for a post-copy that is no longer in `task.migration`.
 pub(super) fn check_undisturbed<'a>(
     state: &State,
     task: &'a Task,
-    migration: Option<MigrationId>,
+    blocking_migration: Option<MigrationId>,
 ) -> Result<&'a NodeName, Refusal> {
     let id = || task.id.clone();
     let node = task
         .node
         .as_ref()
-        .ok_or_else(|| Refusal::NotPlaced { task: id(), why: reason(state, task) })?;
+        .ok_or_else(|| Refusal::NotPlaced { task: id(), why: waiting::reason(state, task) })?;
     if task.desired == DesiredState::Stop {
         return Err(Refusal::Stopping { task: id() });
     }
     if task.paused {
         return Err(Refusal::Paused { task: id() });
     }
-    if let Some(migration) = migration {
+    if let Some(migration) = blocking_migration {
         return Err(Refusal::AlreadyMigrating { task: id(), migration });
     }
-    if let Some(taking) = in_progress(state, &task.id) {
+    if let Some(taking) = checkpoint_in_progress(state, &task.id) {
         return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
     }
 

@@ -21,17 +21,17 @@ struct Score<'a> {
     /// Whether migrating to this node would freeze the task for the whole transfer (no pre-copy).
     needs_stop_copy: bool,
     /// The node's score under the soft placement rules, which outrank load. See
-    /// [`super::SoftRulePenalty::outranking_load`].
-    rules: (usize, u64, bool),
+    /// [`super::SoftRulePenalty::part_ranked_before_load`].
+    soft_rule_penalty: (usize, u64, bool),
     /// Whether a rolling maintenance has yet to drain the node, so that the task would migrate
     /// again.
     awaits_maintenance: bool,
     /// Whether no task on the node is waiting to be co-located with this task.
-    is_unawaited: bool,
+    lacks_waiting_follower: bool,
     /// The resource contention that the task would add to the node, in hundredths of a CPU core.
     added_cost: u64,
     /// How much of the task's volumes would have to be sent.
-    volume_gib: u64,
+    volume_gib_to_send: u64,
     /// Whether the task would bring an empty node into use while the balancer is in `consolidate`
     /// mode (packing tasks onto few nodes).
     activates_node: bool,
@@ -44,7 +44,7 @@ struct Score<'a> {
     lacks_volumes: bool,
     /// The node's free amount of the counted resources (like Kubernetes' extended resources) that
     /// the task needs. These are bin-packed, so that whole nodes stay free for large tasks.
-    counted_free: u64,
+    free_counted_resources: u64,
     /// Utilization of the node's scarcest resource with the task added, in thousandths: by
     /// reservations or by usage, whichever is higher.
     load_permille: u64,
@@ -106,7 +106,8 @@ impl<'a> Ranking<'a> {
     }
 }
 
-/// Scores a node for placing a task, or returns the reason why the task can't run there.
+/// Scores a node for placing a task, or returns the reason why the task can't run there. Lower is
+/// better in every field, and [`Score`] declares the fields in order of importance.
 fn score<'a>(
     snapshot: &ClusterSnapshot<'_>,
     node: &'a Node,
@@ -134,19 +135,19 @@ fn score<'a>(
 
     Ok(Score {
         needs_stop_copy: needs_stop_copy(needs, node),
-        rules: penalty.outranking_load(),
+        soft_rule_penalty: penalty.part_ranked_before_load(),
         awaits_maintenance: state
             .open_maintenance()
             .is_some_and(|open| open.pending.contains(name)),
-        is_unawaited: !constraints.is_awaited(snapshot, name),
+        lacks_waiting_follower: !constraints.has_waiting_follower(snapshot, name),
         added_cost,
-        volume_gib: needs.volumes.bytes_to(name) >> 30,
+        volume_gib_to_send: needs.volumes.bytes_to_send_to(name) >> 30,
         activates_node: state.balancer().mode == BalancerMode::Consolidate
             && !snapshot.is_in_use(name),
         siblings: penalty.siblings,
         is_silent: snapshot.is_silent(name),
         lacks_volumes: !needs.volumes.has_copy_on(name),
-        counted_free: counted_free(snapshot, needs, node),
+        free_counted_resources: free_counted_resources(snapshot, needs, node),
         load_permille,
         node: name,
     })
@@ -166,7 +167,11 @@ fn needs_stop_copy(needs: &TaskRequirements, target: &Node) -> bool {
 }
 
 /// Sums what a node has left of the counted resources that the task needs.
-fn counted_free(snapshot: &ClusterSnapshot<'_>, needs: &TaskRequirements, node: &Node) -> u64 {
+fn free_counted_resources(
+    snapshot: &ClusterSnapshot<'_>,
+    needs: &TaskRequirements,
+    node: &Node,
+) -> u64 {
     needs
         .counted
         .iter()

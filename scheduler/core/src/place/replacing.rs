@@ -27,7 +27,7 @@ pub(crate) enum Replacement {
 ///
 /// # Errors
 /// Why no node could run the new task.
-pub(crate) fn replacement(
+pub(crate) fn next_replacement_step(
     snapshot: &ClusterSnapshot<'_>,
     workload: &Workload,
     task: &Task,
@@ -106,14 +106,15 @@ pub(crate) fn volume_destination(
 
     let mut constraints = start_constraints(snapshot, task, spec);
     // Rank the nodes as if the volumes didn't pin the task.
-    let was_pinned = constraints.needs.pinned.take().is_some();
+    let was_pinned = constraints.needs.pinned_node.take().is_some();
     if !was_pinned {
         // The task can start elsewhere without its volumes, so they needn't move.
         return None;
     }
 
     let ranking = Ranking::new(snapshot, constraints);
-    let candidates = ranking.nodes().filter(|node| node.name != volume.node && group.fits(node));
+    let candidates =
+        ranking.nodes().filter(|node| node.name != volume.node && group.fits_disk_of(node));
     let preferred = group.destination().or(group.replica_node());
 
     // `false` sorts first, so this is the preferred node if it is a candidate, and else the best

@@ -80,7 +80,7 @@ impl Room {
     }
 
     /// Adds the departures to a projection of the cluster.
-    pub(crate) fn project(&self, snapshot: &mut ClusterSnapshot<'_>) {
+    pub(crate) fn simulate_in(&self, snapshot: &mut ClusterSnapshot<'_>) {
         let state = snapshot.state();
         for (task, target) in
             self.migrations.iter().filter_map(|(id, target)| Some((state.task(id)?, target)))
@@ -127,6 +127,8 @@ impl Room {
                     && budgets.allows(other)
             });
 
+            // The candidates that best cover the shortfall come first. Only a few are tried,
+            // because each try searches the cluster for a target.
             let migration = candidates
                 .iter()
                 .take(DISPLACED_MAX)

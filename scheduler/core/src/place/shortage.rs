@@ -9,7 +9,7 @@ use dray_model::placement::Affinity;
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Template, WorkloadKind, WorkloadSpec};
 
-use super::{FilterSummary, TaskRequirements, check_feasible_with};
+use super::{FilterSummary, TaskRequirements, check_node_and_capacity};
 use crate::state::State;
 
 /// Returns a warning if some tasks of a spec won't fit on any node. If the spec `replaces` the
@@ -70,7 +70,7 @@ fn fill_nodes(
 
         let mut free = state.free(node).plus(freed.get(&node.name).copied().unwrap_or_default());
         while unplaced > 0 {
-            if let Err(blocker) = check_feasible_with(needs, node, free) {
+            if let Err(blocker) = check_node_and_capacity(needs, node, free) {
                 tally.count(&node.name, blocker);
                 break;
             }

@@ -79,7 +79,7 @@ impl VolumeTransfer {
     }
 
     /// The effort of a migration to `node`, in bytes to send.
-    pub(crate) fn bytes_to(&self, node: &NodeName) -> u64 {
+    pub(crate) fn bytes_to_send_to(&self, node: &NodeName) -> u64 {
         match self.copies.get(node) {
             Some(copy) if copy.is_up_to_date => 0,
             Some(_) => self.used_bytes / BASE_SPEEDUP,
@@ -88,18 +88,22 @@ impl VolumeTransfer {
     }
 
     /// The effort of a migration to the node that makes it cheapest.
-    pub(crate) fn least_bytes(&self, state: &State) -> u64 {
+    pub(crate) fn least_bytes_to_send(&self, state: &State) -> u64 {
         let open = self
             .copies
             .keys()
             .filter(|name| state.node(name).is_some_and(|node| node.is_schedulable()));
-        open.map(|node| self.bytes_to(node)).min().unwrap_or(self.used_bytes)
+        open.map(|node| self.bytes_to_send_to(node)).min().unwrap_or(self.used_bytes)
     }
 }
 
 impl<'a> LinkRates<'a> {
     pub(crate) fn of(state: &'a State) -> Self {
-        Self(finished(state).filter_map(|migration| Some((migration, rate(migration)?))).collect())
+        Self(
+            successful_migrations_newest_first(state)
+                .filter_map(|migration| Some((migration, rate(migration)?)))
+                .collect(),
+        )
     }
 
     /// In bytes per second.
@@ -133,7 +137,9 @@ pub(crate) fn transfer_time(bytes: u64, bytes_per_s: u64) -> Duration {
 }
 
 /// Returns the successful migrations, newest first.
-pub(super) fn finished(state: &State) -> impl Iterator<Item = &Migration> {
+pub(super) fn successful_migrations_newest_first(
+    state: &State,
+) -> impl Iterator<Item = &Migration> {
     state.migrations().values().rev().filter(|migration| migration.phase == MigrationPhase::Cleaned)
 }
 

@@ -163,7 +163,7 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
 
     let start = start_source(state, task, workload);
     let needs = TaskRequirements::to_start(state, &task.id, &workload.spec, &start);
-    if let Some(PinnedNode { node, volume }) = &needs.pinned
+    if let Some(PinnedNode { node, volume }) = &needs.pinned_node
         && !state.is_ready(node)
     {
         let volume = match volume {
@@ -203,7 +203,7 @@ fn capacity_reason(state: &State, task: &Task, needs: TaskRequirements) -> Optio
         return Some(format!("waiting for tasks to leave {node}"));
     }
 
-    let remedy = match &constraints.needs.pinned {
+    let remedy = match &constraints.needs.pinned_node {
         Some(PinnedNode { volume: Some(volume), .. }) => format!(
             "; run `clusterctl volume move {volume:#} --to NODE` to start it on another node"
         ),

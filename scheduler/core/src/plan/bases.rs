@@ -33,7 +33,7 @@ pub(super) fn plan_discards(state: &State, now_ms: u64, plan: &mut Plan) {
     for (since_ms, volume, node) in unused {
         let free_bytes =
             free_bytes_by_node.entry(&node.name).or_insert_with(|| state.free(node).disk_bytes);
-        // A base outlives its lifetime for as long as a rolling maintenance is unfinished.
+        // No base expires while a rolling maintenance is unfinished.
         let has_expired = now_ms.saturating_sub(since_ms) >= BASE_LIFETIME_MS
             && state.open_maintenance().is_none();
         let discard = Op::DiscardBase { id: volume.id.clone(), node: node.name.clone() };

@@ -47,7 +47,8 @@ pub(super) fn plan_drains<'a>(
     plan_restores_from_checkpoints(state, plan);
 
     let draining: Vec<&Node> = state.nodes().values().filter(|node| node.draining).collect();
-    let in_progress = draining.iter().flat_map(|node| outgoing(state, &node.name)).collect();
+    let in_progress =
+        draining.iter().flat_map(|node| migrations_leaving(state, &node.name)).collect();
     let mut planner = DrainPlanner {
         snapshot,
         budgets,
@@ -59,7 +60,7 @@ pub(super) fn plan_drains<'a>(
 
     for node in draining {
         plan_restarts_elsewhere(planner.snapshot, node, plan);
-        plan_completion(planner.snapshot, node, plan);
+        plan_drain_result(planner.snapshot, node, plan);
         plan_aborts_of_user_migrations(state, node, plan);
         planner.plan_departures(node, plan);
     }
@@ -89,7 +90,7 @@ impl<'a> DrainPlanner<'a, '_> {
     fn plan_departures(&mut self, node: &'a Node, plan: &mut Plan) {
         let state = self.snapshot.state();
         let now_ms = self.now_ms;
-        let (node_limit, retry_ms) = pace(state, node, self.config);
+        let (node_limit, retry_ms) = concurrency_and_retry_ms(state, node, self.config);
         let slots = time_slots(self.snapshot, &node.name, now_ms);
         let mut is_sending_large =
             slots.iter().any(|slot| is_large_and_sent_at_full_speed(state, slot));
@@ -131,7 +132,7 @@ impl<'a> DrainPlanner<'a, '_> {
             self.budgets.take(slot.task);
             // Show the departure in the snapshot, so that the next tasks don't count on the same
             // capacity.
-            how.project(self.snapshot, slot.task, &target);
+            how.simulate_in(self.snapshot, slot.task, &target);
             let reason = MigrationReason::Drain { node: node.name.clone() };
             plan_departure(&slot, how, target, &reason, plan);
         }
@@ -168,7 +169,7 @@ fn has_failed_since(state: &State, task: &TaskId, since_ms: u64) -> bool {
 
 /// Returns how many migrations a node's drain runs at once, and after how many milliseconds it
 /// retries one.
-fn pace(state: &State, node: &Node, config: &PlannerConfig) -> (usize, u64) {
+fn concurrency_and_retry_ms(state: &State, node: &Node, config: &PlannerConfig) -> (usize, u64) {
     if node.drain_deadline.is_some() {
         return (DEADLINE_MIGRATIONS.into(), DEADLINE_RETRY_MS);
     }
@@ -187,8 +188,8 @@ fn is_large_and_sent_at_full_speed(state: &State, slot: &TimeSlot<'_>) -> bool {
 
 /// Aborts the users' migrations that hold up a node's drain, which then starts its own.
 fn plan_aborts_of_user_migrations(state: &State, node: &Node, plan: &mut Plan) {
-    for migration in
-        outgoing(state, &node.name).filter(|migration| holds_up_drain(state, node, migration))
+    for migration in migrations_leaving(state, &node.name)
+        .filter(|migration| holds_up_drain(state, node, migration))
     {
         let why = if node.drain_deadline.is_some() { "has a deadline" } else { "isn't throttled" };
         let failure = format!("the drain of {} {why}, and migrates the task itself", node.name);
@@ -247,7 +248,7 @@ fn confirmed_departure(
             .is_some();
     match departure(snapshot, slot)? {
         (Departure::Restart(_) | Departure::Stop(_), _) if !slot.is_late && !has_failed => {
-            departure(snapshot, &TimeSlot { trusts_preflight: false, ..slot.clone() })
+            departure(snapshot, &TimeSlot { heeds_preflight_blocker: false, ..slot.clone() })
         }
         decided => Ok(decided),
     }
@@ -320,7 +321,7 @@ fn plan_restores_from_checkpoints(state: &State, plan: &mut Plan) {
 
 /// Records in the Raft log, once, that a drain has finished, along with the tasks that can't leave
 /// the node.
-fn plan_completion(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan) {
+fn plan_drain_result(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan) {
     let state = snapshot.state();
     let arrives = state.migrations().values().any(|m| m.target == node.name && m.is_undecided());
     if node.liveness == Liveness::Lost || arrives || outgoing_migrations(state, &node.name) > 0 {
@@ -347,10 +348,13 @@ pub(super) fn plan_removals(state: &State, plan: &mut Plan) {
 
 /// Counts the in-progress migrations off a node.
 pub(super) fn outgoing_migrations(state: &State, node: &NodeName) -> usize {
-    outgoing(state, node).count()
+    migrations_leaving(state, node).count()
 }
 
-fn outgoing<'a>(state: &'a State, node: &'a NodeName) -> impl Iterator<Item = &'a Migration> {
+fn migrations_leaving<'a>(
+    state: &'a State,
+    node: &'a NodeName,
+) -> impl Iterator<Item = &'a Migration> {
     state
         .migrations()
         .values()

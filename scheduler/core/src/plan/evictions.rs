@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use dray_model::node_probe::NodeProbe;
-use dray_model::spec::{MigrationFallback, NodeLossPolicy};
+use dray_model::spec::{MigrationFallback, NodeLossPolicy, WorkloadSpec};
 use dray_model::{DesiredState, MigrationReason, Node, NodeName, Task, TaskPhase, Volume};
 
 use super::Plan;
@@ -27,6 +27,8 @@ const FAULT_DELAY_MS: u64 = 10_000;
 const RESTART_DELAY_MS: u64 = 60_000;
 /// As many as a node migrates at once by default.
 const EVICTIONS_PER_NODE_MAX: usize = 2;
+/// How many of an eviction's tasks are tried. Looking for a target ranks all nodes, which is slow.
+const TASKS_TRIED_MAX: usize = 4 * DISPLACED_MAX;
 /// Smaller volumes don't relieve a disk.
 const RELIEVING_BYTES_MIN: u64 = 256 << 20;
 
@@ -69,9 +71,7 @@ fn evict_one<'a>(
     tasks.retain(|task| {
         task.desired == DesiredState::Run && !snapshot.is_leaving(task) && budgets.allows(task)
     });
-    // Looking for a task's target ranks all nodes, which is costly, so only the first few tasks are
-    // tried.
-    tasks.truncate(4 * DISPLACED_MAX);
+    tasks.truncate(TASKS_TRIED_MAX);
 
     for task in &tasks {
         if let Some(target) = automatic_target(snapshot, task) {
@@ -100,10 +100,6 @@ fn evict_one<'a>(
 }
 
 /// Returns the command that restarts a task of a faulty node on another node, if that is justified.
-///
-/// A crashing task has no memory to lose, and restarts at once. Any other restarts only if its
-/// workload allows that, it has no prospect of migrating, and the fault has outlasted both
-/// `RESTART_DELAY_MS` and the task's lease.
 fn restart_elsewhere(
     snapshot: &ClusterSnapshot<'_>,
     task: &Task,
@@ -125,21 +121,14 @@ fn restart_elsewhere(
         return None;
     }
 
-    // If a task with volumes has started on this node during the fault, an earlier eviction has
-    // stopped it and failed to move the volumes. Don't stop it again for nothing.
-    let volume_move_failed = spec.template.has_volumes() && task.observed.since_ms > fault_since_ms;
-    let is_allowed = spec.node_loss() == NodeLossPolicy::Restart
-        || spec.migration.fallback == MigrationFallback::Restart;
-    let due_ms = fault_since_ms + RESTART_DELAY_MS.max(state.epoch_grants().lease_ms(&task.id));
-    let is_stuck = snapshot.now_ms() >= due_ms && !may_migrate_soon(snapshot, task);
-    let is_justified = is_crashing(task) || (is_allowed && is_stuck && !volume_move_failed);
-    if !is_justified {
+    // A crashing task has no memory to lose.
+    if !is_crashing(task) && !is_worth_losing_memory(snapshot, task, spec, fault_since_ms) {
         return None;
     }
 
     // Stop the task only if another node could run it. Its volumes would move there too.
     let mut constraints = start_constraints(snapshot, task, spec);
-    constraints.needs.pinned = None;
+    constraints.needs.pinned_node = None;
     if Ranking::new(snapshot, constraints).nodes().all(|other| other.name == *node) {
         return None;
     }
@@ -147,26 +136,52 @@ fn restart_elsewhere(
     stop_and_move(snapshot, task)
 }
 
+/// Whether a fault of its node justifies restarting a working task: its workload allows that, it
+/// has no prospect of migrating, and the fault has outlasted both `RESTART_DELAY_MS` and its lease.
+fn is_worth_losing_memory(
+    snapshot: &ClusterSnapshot<'_>,
+    task: &Task,
+    spec: &WorkloadSpec,
+    fault_since_ms: u64,
+) -> bool {
+    let state = snapshot.state();
+
+    // If a task with volumes has started on this node during the fault, an earlier eviction has
+    // stopped it and failed to move the volumes. Don't stop it again for nothing.
+    let volume_move_failed = spec.template.has_volumes() && task.observed.since_ms > fault_since_ms;
+    let is_allowed = spec.node_loss() == NodeLossPolicy::Restart
+        || spec.migration.fallback == MigrationFallback::Restart;
+    let due_ms = fault_since_ms + RESTART_DELAY_MS.max(state.epoch_grants().lease_ms(&task.id));
+    let is_stuck = snapshot.now_ms() >= due_ms && !may_migrate_soon(snapshot, task);
+    is_allowed && is_stuck && !volume_move_failed
+}
+
 fn may_migrate_soon(snapshot: &ClusterSnapshot<'_>, task: &Task) -> bool {
     task.paused
         || task.observed.phase != TaskPhase::Running
         || task.migration_history.urgent_retry_ms() > Some(snapshot.now_ms())
-        || checkpoints::in_progress(snapshot.state(), &task.id).is_some()
+        || checkpoints::checkpoint_in_progress(snapshot.state(), &task.id).is_some()
 }
 
 /// Returns an eviction of the node's tasks that depend on one of its failing probes (the agent's
-/// checks of its machine). No task is evicted if the probe fails on most nodes, or all their tasks
-/// would rush to the first node that recovers.
+/// checks of its machine).
 fn affected_by_fault<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction<'a>> {
+    // After a reboot, the recorded faults may be outdated.
+    if node.unprobed {
+        return None;
+    }
+
     let state = snapshot.state();
     for (probe, fault) in state.faults_of(node) {
-        // A failing disk evicts nothing, because a migration needs the disk: the node gives up its
-        // lease instead. After a reboot (`unprobed`), the recorded faults may be outdated.
-        if *probe == NodeProbe::Disk
-            || node.unprobed
-            || snapshot.now_ms() < fault.since_ms + FAULT_DELAY_MS
-            || state.failing_percent(probe) > 50
-        {
+        // A migration needs the disk, so a node whose disk fails gives up its lease instead.
+        if *probe == NodeProbe::Disk {
+            continue;
+        }
+
+        // If the probe fails on most nodes, all their tasks would rush to the first that recovers.
+        // Give the other nodes time to report the same fault before judging that.
+        let is_recent = snapshot.now_ms() < fault.since_ms + FAULT_DELAY_MS;
+        if is_recent || state.failing_percent(probe) > 50 {
             continue;
         }
 

@@ -23,7 +23,7 @@ pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {
     for workload in
         state.unsettled().filter(|workload| workload.spec.kind.is_job() && !workload.deleting)
     {
-        if let Some(run) = workload.run() {
+        if let Some(run) = workload.latest_run() {
             match run.ended_ms {
                 None => plan_completion(state, workload, run, now_ms, plan),
                 Some(ended_ms) => plan_deletion(workload, ended_ms, now_ms, plan),
@@ -71,7 +71,7 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     // A plan has one step per task. Marking the tasks as handled keeps the later stages from
     // creating or placing them for the finished run.
     for slot in workload.slots() {
-        plan.tasks.insert(TaskId { workload: workload.name.clone(), slot });
+        plan.handled_tasks.insert(TaskId { workload: workload.name.clone(), slot });
     }
 }
 

@@ -93,9 +93,9 @@ fn place_pending<'a>(
             continue;
         }
 
-        let is_common = has_common_requirements(&needs);
+        let can_share_ranking = has_common_requirements(&needs);
         let mut ranking = match previous_ranking {
-            Some(ranking) if is_common => ranking,
+            Some(ranking) if can_share_ranking => ranking,
             _ => Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)),
         };
 
@@ -115,7 +115,7 @@ fn place_pending<'a>(
             }
         }
 
-        if is_common {
+        if can_share_ranking {
             reusable_ranking = Some(ranking);
         }
     }
@@ -145,9 +145,9 @@ fn try_nominated_node(
 
 /// Whether a task has none of the requirements in which the tasks of one workload can differ.
 fn has_common_requirements(needs: &TaskRequirements) -> bool {
-    needs.leftovers.is_empty()
+    needs.uncleaned_sources.is_empty()
         && needs.restore.is_none()
-        && needs.pinned.is_none()
+        && needs.pinned_node.is_none()
         && needs.floating_ip == Ok(None)
 }
 
@@ -165,9 +165,13 @@ fn plan_volume_move(
     plan: &mut Plan,
 ) {
     let state = snapshot.state();
-    let Some(PinnedNode { node, volume: Some(id) }) = &constraints.needs.pinned else { return };
+    let Some(PinnedNode { node: node_name, volume: Some(volume_id) }) =
+        &constraints.needs.pinned_node
+    else {
+        return;
+    };
     // A node under maintenance is expected back, so its volumes stay.
-    let Some(node) = state.node(node).filter(|node| node.outage.is_none()) else { return };
+    let Some(node) = state.node(node_name).filter(|node| node.outage.is_none()) else { return };
     // The volumes also stay if the task will fit once the tasks that are leaving have left.
     let Err(blocker) = constraints.check(snapshot, node, Horizon::AfterDepartures) else { return };
 
@@ -181,11 +185,12 @@ fn plan_volume_move(
         return;
     }
 
-    if let Some(target) = volume_destination(snapshot, task, &workload.spec)
-        && state.volume(id).is_some_and(|volume| volume.destination.as_ref() != Some(&target))
-    {
+    let Some(target) = volume_destination(snapshot, task, &workload.spec) else { return };
+    let Some(volume) = state.volume(volume_id) else { return };
+    let is_already_moving_there = volume.destination.as_ref() == Some(&target);
+    if !is_already_moving_there {
         let reason = format!("{} can't start on {}: {blocker}", task.id, node.name);
-        plan.push_for(&task.id, Op::MoveVolume { id: id.clone(), node: target }, reason);
+        plan.push_for(&task.id, Op::MoveVolume { id: volume_id.clone(), node: target }, reason);
     }
 }
 

@@ -19,7 +19,8 @@ use crate::state::State;
 /// migrations. A *scope* is a node or a link.
 pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
     // How many migrations are in progress in each scope. The counts are per lane, because a lane
-    // may overtake some migrations, which then don't count against its limits.
+    // ignores those that it overtakes: a drain overtakes users' migrations, and a namespace the
+    // slow migrations of other namespaces.
     let mut in_progress_by_lane = BTreeMap::new();
     // How many migrations this call has started in each scope. They count for every lane.
     let mut admitted: BTreeMap<LimitScope<'_>, u32> = BTreeMap::new();
@@ -42,31 +43,24 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
         let lane = Lane::of(first);
         let in_progress = in_progress_by_lane
             .entry(lane)
-            .or_insert_with(|| migration_group::in_progress(state, lane, now_ms));
+            .or_insert_with(|| migration_group::count_by_scope(state, lane, now_ms));
         let waited_for = waited_for_by_lane.entry(lane).or_default();
         let scopes = migration_group::limit_scopes(members.iter().copied());
 
-        let mut waits_for_node = false;
-        let mut waits_for_link = false;
+        let mut unavailable = Vec::new();
         for &scope in &scopes {
             let running =
                 in_progress.get(&scope).unwrap_or(&0) + admitted.get(&scope).unwrap_or(&0);
             if waited_for.contains(&scope) || running >= config.limit(state, scope) {
-                match scope {
-                    LimitScope::Node(_) => waits_for_node = true,
-                    LimitScope::Link(..) => waits_for_link = true,
-                }
+                unavailable.push(scope);
             }
         }
 
         // A migration that waits keeps its place in the lane. If it only waits for a link, it
         // doesn't hold up the other links of its nodes.
-        if waits_for_node {
-            waited_for.extend(scopes);
-            continue;
-        }
-        if waits_for_link {
-            waited_for.extend(scopes.into_iter().filter(|scope| scope.is_link()));
+        if !unavailable.is_empty() {
+            let waits_for_node = unavailable.iter().any(|scope| !scope.is_link());
+            waited_for.extend(scopes.into_iter().filter(|scope| waits_for_node || scope.is_link()));
             continue;
         }
 

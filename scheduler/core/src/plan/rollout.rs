@@ -27,7 +27,7 @@ use super::Plan;
 use crate::command::Op;
 use crate::disruption_budget::DisruptionBudgets;
 use crate::place::ClusterSnapshot;
-use crate::place::replacing::{Replacement, replacement, start_constraints};
+use crate::place::replacing::{Replacement, next_replacement_step, start_constraints};
 use crate::place::waiting::{PendingReasons, pending_reason};
 use crate::state::State;
 
@@ -86,10 +86,11 @@ fn plan_replacement<'a>(
     task: &'a Task,
     plan: &mut Plan,
 ) -> Result<(), String> {
-    // A task that serves is stopped only if its successor could start. One that isn't running, or
-    // whose revision has never worked, gets no `step` and is simply stopped.
+    // A task that serves is stopped only if its successor could start. Any other task is simply
+    // stopped. An update has no `rollout` if there was nothing to disrupt.
     let is_serving = workload.rollout.is_some() && task.observed.phase == TaskPhase::Running;
-    let step = if is_serving { Some(replacement(snapshot, workload, task)?) } else { None };
+    let careful_step =
+        if is_serving { Some(next_replacement_step(snapshot, workload, task)?) } else { None };
 
     // Without surge tasks, a disruption budget of 0 would block every replacement, so it is
     // ignored.
@@ -100,7 +101,7 @@ fn plan_replacement<'a>(
 
     let reason = MigrationReason::Update { revision: workload.revision };
     let stop = Op::StopTask { task: task.id.clone() };
-    match step {
+    match careful_step {
         None => plan.push_for(&task.id, stop, reason.to_string()),
         Some(Replacement::Stop(node)) => {
             // Reserve the successor's place, so that no other replacement counts on it.
@@ -116,7 +117,7 @@ fn plan_replacement<'a>(
         }
         // Other tasks have to leave a node first. A later pass replaces this task.
         Some(Replacement::MakeRoom(room)) => {
-            room.project(snapshot);
+            room.simulate_in(snapshot);
             plan.push_room(&task.id, room);
         }
     }

@@ -107,13 +107,16 @@ impl<'a> ReplicaPlanner<'a, '_> {
         let id = group.first().id.clone();
         let replica_node = self.replica_node(group);
         let can_stay = replica_node.is_some_and(|node| self.may_keep_replica(group, node));
-        let is_well_placed = can_stay && replica_node.is_some_and(|node| group.suits_task(node));
+        let is_well_placed =
+            can_stay && replica_node.is_some_and(|node| group.task_could_run_on(node));
 
         // Look for a new node unless the replica is well placed. If the replica could stay where it
         // is, moving is worthwhile only to a node where the task could start after a failover. If
         // it can't stay, or doesn't exist, any node with room is better than none.
         let is_eligible = |node: &Node| {
-            node.is_schedulable() && group.fits(node) && (!can_stay || group.suits_task(node))
+            node.is_schedulable()
+                && group.fits_disk_of(node)
+                && (!can_stay || group.task_could_run_on(node))
         };
         if !is_well_placed && let Some(node) = self.reserve_best_node(group, is_eligible) {
             let reason = match replica_node {
@@ -127,7 +130,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
         }
 
         if group.first().replication_error.is_none()
-            && let Some(reason) = self.problem(group)
+            && let Some(reason) = self.missing_or_lagging_replica(group)
         {
             let op = Op::RecordReplicationError { id, reason };
             self.push(group, op, "the volume replica is missing or lagging");
@@ -138,12 +141,12 @@ impl<'a> ReplicaPlanner<'a, '_> {
         !is_past_rebuild_delay(node, self.now_ms, self.config)
             && !node.disk_pressure
             && !node.draining
-            && group.fits(node)
+            && group.fits_disk_of(node)
     }
 
     /// Returns a volume replication problem that is visible in the cluster state: a missing or
     /// lagging replica. Transfer errors are reported by the node agents instead.
-    fn problem(&self, group: &VolumeGroup<'a>) -> Option<String> {
+    fn missing_or_lagging_replica(&self, group: &VolumeGroup<'a>) -> Option<String> {
         let Some(target) = self.replica_node(group) else {
             return Some("no other schedulable node has enough disk space for a replica".into());
         };
@@ -188,7 +191,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
             .min_by_key(|node| {
                 let has_copy = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
                 let replica_count = counts.get(&node.name).copied().unwrap_or(0);
-                (!group.suits_task(node), !has_copy, replica_count, &node.name)
+                (!group.task_could_run_on(node), !has_copy, replica_count, &node.name)
             })?;
         *counts.entry(&best.name).or_default() += group.volumes().count();
         self.snapshot.reserve_disk(&best.name, group.bytes_needed_on(&best.name));

@@ -61,7 +61,7 @@ impl State {
     }
 
     /// Returns a workload that has a claim for another holder than `holder`.
-    pub(crate) fn rival(&self, claim: &Claim, holder: &str) -> Option<&Workload> {
+    pub(crate) fn rival_claimant(&self, claim: &Claim, holder: &str) -> Option<&Workload> {
         // The entries are ordered by holder, so another one is at either end.
         let entries = self.claims.0.get(claim)?;
         let ends = [entries.get_min()?, entries.get_max()?];

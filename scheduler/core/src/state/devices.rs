@@ -63,9 +63,6 @@ impl DeviceIndex {
     /// Finds a range of `count` device numbers that few tasks have and that `is_free` accepts,
     /// searching from `start`. A range counts as used as often as its most shared number.
     ///
-    /// The search ends at a range that is used no more than average. If `is_free` accepts none, the
-    /// range at `start` is returned anyway.
-    ///
     /// The search ends at a range that is used no more than average. If `is_free` accepts none of
     /// the [`CANDIDATES`], the range at `start` is returned anyway. The task can still start: its
     /// node gives it other numbers instead of those that are taken.

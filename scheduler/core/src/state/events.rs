@@ -115,11 +115,11 @@ impl EventLog {
         shorten(&mut event.message, MESSAGE_BYTES_MAX);
         let position = self.kept.get_max().map_or(0, |(last, _)| last + 1);
         let object_bucket = RetentionBucket::new(&event.object, &event);
-        let groups = groups_of(&event);
+        let groups = namespace_and_kind_buckets(&event);
 
-        // A repeated event replaces its last occurrence, and inherits the count. `first_ms` is set
-        // only on an event that has repeated.
-        if let Some(earlier_position) = self.repeated_by(&event, &object_bucket)
+        // An event that keeps repeating replaces its last occurrence, and inherits the count.
+        // `first_ms` is set only on an event that has replaced another.
+        if let Some(earlier_position) = self.occurrence_to_replace(&event, &object_bucket)
             && let Some(earlier) = self.remove(earlier_position)
         {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
@@ -159,7 +159,9 @@ impl EventLog {
         self.by_object.range(all).map(|(_, position)| *position)
     }
 
-    fn repeated_by(&self, new: &Event, object: &RetentionBucket) -> Option<u64> {
+    /// Returns the position of the event that `new` replaces, if the same event has recently
+    /// occurred twice. The earlier of the two is kept.
+    fn occurrence_to_replace(&self, new: &Event, object: &RetentionBucket) -> Option<u64> {
         let is_same = |old: &Event| {
             (&old.reason, &old.message, &old.by) == (&new.reason, &new.message, &new.by)
         };
@@ -196,7 +198,7 @@ impl EventLog {
 
     fn insert(&mut self, position: u64, event: Arc<Event>) {
         self.by_object.insert((RetentionBucket::new(&event.object, &event), position));
-        for (bucket, _) in groups_of(&event) {
+        for (bucket, _) in namespace_and_kind_buckets(&event) {
             self.by_group.entry(bucket).or_default().insert(position);
         }
         self.kept.insert(position, event);
@@ -205,7 +207,7 @@ impl EventLog {
     fn remove(&mut self, position: u64) -> Option<Arc<Event>> {
         let event = self.kept.remove(&position)?;
         self.by_object.remove(&(RetentionBucket::new(&event.object, &event), position));
-        for (bucket, _) in groups_of(&event) {
+        for (bucket, _) in namespace_and_kind_buckets(&event) {
             if self
                 .by_group
                 .get_mut(&bucket)
@@ -219,7 +221,7 @@ impl EventLog {
 }
 
 /// Returns the buckets of an event's namespace and kind, with their limits.
-fn groups_of(event: &Event) -> Vec<(RetentionBucket, usize)> {
+fn namespace_and_kind_buckets(event: &Event) -> Vec<(RetentionBucket, usize)> {
     let mut groups = Vec::new();
     if let Some(name) = namespace::of_object(&event.object)
         && name != namespace::DEFAULT

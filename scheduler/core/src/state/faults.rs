@@ -15,11 +15,11 @@ impl State {
         &'a self,
         node: &'a Node,
     ) -> impl Iterator<Item = (&'a NodeProbe, &'a NodeFault)> {
-        node.faults.iter().filter(|(probe, _)| self.is_relevant(probe))
+        node.faults.iter().filter(|(probe, _)| self.is_probe_relevant(probe))
     }
 
     /// An agent checks all links of its machine, because it doesn't know the pools.
-    pub(crate) fn is_relevant(&self, probe: &NodeProbe) -> bool {
+    pub(crate) fn is_probe_relevant(&self, probe: &NodeProbe) -> bool {
         let NodeProbe::Link(link) = probe else { return true };
         self.ip_pools().any(|(_, pool)| pool.network.contains(&link.addr()))
     }

@@ -50,7 +50,7 @@ impl Footprint {
 
     /// The number of objects once those that were asked for since `before` exist. `None` if there
     /// are no new ones.
-    pub(crate) fn objects_since(self, before: Footprint) -> Option<u64> {
+    pub(crate) fn object_total_if_grown(self, before: Footprint) -> Option<u64> {
         let added = self.requested_objects.saturating_sub(before.requested_objects);
         (added > 0 || self.objects > before.objects)
             .then(|| self.objects().max(before.objects + added))
@@ -129,7 +129,7 @@ impl State {
     }
 
     /// Measures the objects that the current command has changed.
-    pub(crate) fn measure_changes(&mut self) {
+    pub(crate) fn update_footprints(&mut self) {
         // Tasks count as part of their workload. Events, nodes and migrations have no footprint.
         let mut to_measure = BTreeSet::new();
         let mut with_changed_tasks = BTreeSet::new();

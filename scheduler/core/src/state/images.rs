@@ -55,7 +55,7 @@ impl State {
 
     /// Returns a copy of a task template with each known container image pinned to its current
     /// digest.
-    pub(super) fn pinned(&self, template: &Template) -> Template {
+    pub(super) fn with_images_pinned(&self, template: &Template) -> Template {
         let mut template = template.clone();
         for container in &mut template.containers {
             if let Some(image) = self.image(&container.image) {

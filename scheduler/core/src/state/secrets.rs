@@ -187,7 +187,7 @@ impl State {
 
     /// Updates which versions of secret values all revisions of a workload are pinned to, without
     /// restarting its tasks. Returns whether anything changed.
-    pub(crate) fn repin(
+    pub(crate) fn repin_secrets(
         &mut self,
         name: &WorkloadName,
         repinned: impl Fn(&Template) -> Template,

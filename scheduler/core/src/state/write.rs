@@ -13,6 +13,7 @@ use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadNam
 use dray_model::image::Image;
 use dray_model::maintenance::Maintenance;
 use dray_model::spec::Template;
+use dray_model::workload::WorkloadSettings;
 use dray_model::{
     Checkpoint, DesiredState, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId,
     Workload,
@@ -159,42 +160,20 @@ impl State {
     /// digests and secret values.
     pub(crate) fn put_workload(&mut self, mut workload: Workload) {
         let name = workload.name.clone();
-        if self.template(&name, workload.revision).is_none() {
-            let template = self.pinned(&self.with_secrets_pinned(&workload.spec.template));
-            self.tables
-                .templates
-                .entry(name.clone())
-                .or_default()
-                .insert(workload.revision, template.into());
-        }
-
+        self.store_template_if_new(&workload);
         // Only the revision's template keeps the pinned digests and secret values. A spec restored
         // from a checkpoint arrives with such pins, so strip them, or they would carry over to
         // later revisions.
         workload.spec.template = workload.spec.template.without_pins();
+        self.reindex_claims_and_hosts(&workload);
 
-        // Update the indexes that are derived from the spec.
-        let old = self.tables.workloads.get(&name).map(Arc::as_ref);
-        self.claims.update(&name, old, Some(&workload));
-        if let Some(old) = old {
-            hosts::remove(&mut self.hosts, old);
-        }
-        hosts::add(&mut self.hosts, &workload);
-
-        // Store the workload, and mark the nodes whose assignments depend on what has changed.
         let settings = Arc::new(workload.settings());
         let replication = workload.spec.template.replication();
         let replaced = self.tables.workloads.insert(name.clone(), workload.into());
         if replaced.as_ref().and_then(|old| old.spec.template.replication()) != replication {
             self.affect_volume_nodes(&name);
         }
-
-        if self.settings.get(&name) != Some(&settings) {
-            self.settings.insert(name.clone(), settings);
-            let nodes: Vec<NodeName> =
-                self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
-            self.affected.nodes.extend(nodes);
-        }
+        self.put_workload_settings(&name, settings);
 
         self.progress.recount(&self.tables, &name);
         self.prune_templates(&name);
@@ -205,6 +184,41 @@ impl State {
         // content. The nodes that store such an image need a new assignment to drop it.
         self.affect_superseded_image_holders();
         self.changes.push(Change::Workload(name));
+    }
+
+    /// Stores the template of a workload's revision, pinned to the current image digests and secret
+    /// values, unless the revision already has one.
+    fn store_template_if_new(&mut self, workload: &Workload) {
+        if self.template(&workload.name, workload.revision).is_some() {
+            return;
+        }
+
+        let template = self.with_images_pinned(&self.with_secrets_pinned(&workload.spec.template));
+        self.put_template(&workload.name, workload.revision, template.into());
+    }
+
+    /// Updates the indexes that derive from a workload's spec. The old workload must still be in
+    /// the table.
+    fn reindex_claims_and_hosts(&mut self, workload: &Workload) {
+        let old = self.tables.workloads.get(&workload.name).map(Arc::as_ref);
+        self.claims.update(&workload.name, old, Some(workload));
+        if let Some(old) = old {
+            hosts::remove(&mut self.hosts, old);
+        }
+        hosts::add(&mut self.hosts, workload);
+    }
+
+    /// Stores the settings that the assignments of a workload's nodes share, and marks those nodes
+    /// if the settings have changed.
+    fn put_workload_settings(&mut self, name: &WorkloadName, settings: Arc<WorkloadSettings>) {
+        if self.settings.get(name) == Some(&settings) {
+            return;
+        }
+
+        self.settings.insert(name.clone(), settings);
+        let nodes: Vec<NodeName> =
+            self.tasks_of(name).filter_map(|task| task.node.clone()).collect();
+        self.affected.nodes.extend(nodes);
     }
 
     /// Gives a workload's tasks on ready nodes at least this lease.
@@ -218,9 +232,10 @@ impl State {
         }
     }
 
-    /// Stores the template of a workload revision that repeats an earlier one, keeping the
-    /// container image digests that it is pinned to. Call this before writing the workload.
-    pub(crate) fn keep_template(
+    /// Stores or replaces the template of a workload revision, with the pins that it already has.
+    /// For a new revision, call this before [`Self::put_workload`], which would otherwise pin the
+    /// current image digests and secret values.
+    pub(crate) fn put_template(
         &mut self,
         name: &WorkloadName,
         revision: u64,
@@ -254,7 +269,7 @@ impl State {
             self.usage.drop_migration(&self.tables, migration);
         }
 
-        self.keep_template(name, revision, updated.into());
+        self.put_template(name, revision, updated.into());
 
         for task in &tasks {
             self.usage.count_task(&self.tables, task);
@@ -314,7 +329,7 @@ impl State {
     pub(crate) fn put_task(&mut self, mut task: Task) {
         let stored = self.tables.tasks.get(&task.id).cloned();
         let old = stored.as_deref();
-        self.share_names(&mut task);
+        self.intern_names(&mut task);
         self.set_derived_fields(&mut task, old);
         self.reindex_task(old, &task);
 
@@ -385,7 +400,7 @@ impl State {
 
     /// Replaces the names that a task has from a command by equal ones from the tables, so that a
     /// name is in memory once, and not once for each task.
-    fn share_names(&self, task: &mut Task) {
+    fn intern_names(&self, task: &mut Task) {
         if let Some(workload) = self.workload(&task.id.workload) {
             task.id.workload = workload.name.clone();
         }
@@ -533,7 +548,7 @@ impl State {
                 for one in containers.filter(|one| one.image == image.reference) {
                     one.image = image.pinned();
                 }
-                self.keep_template(name, *revision, template.into());
+                self.put_template(name, *revision, template.into());
             }
         }
 

@@ -70,15 +70,18 @@ impl Deployment {
         let last_reported = Mutex::new(String::new());
 
         let judge = |workload: &wire::Workload, ready: &wire::Condition| {
-            // Two cases end the wait before the workload is `Ready`. The reason `STABILIZING` means
-            // that its tasks are ready, and only have to stay so for a while, which a dependent
-            // needn't wait for. And for `Started`, the tasks needn't be ready at all.
+            // The tasks of a stabilizing revision are ready, and only have to stay so for a while.
+            // A dependent needn't wait for that.
             let is_current =
                 workload.status.as_ref().is_some_and(|status| status.revision == revision);
-            let is_met = (is_current && ready.reason == STABILIZING)
-                || (condition == DependencyCondition::Started
-                    && has_started(&self.api.stale_snapshot(), workload, revision));
-            if is_met {
+            if is_current && ready.reason == STABILIZING {
+                return Verdict::Met(String::new());
+            }
+
+            // For `Started`, the tasks needn't be ready at all.
+            if condition == DependencyCondition::Started
+                && has_started(&self.api.stale_snapshot(), workload, revision)
+            {
                 return Verdict::Met(String::new());
             }
 

@@ -19,7 +19,7 @@ const PATH_BYTES_MAX: usize = 1024;
 
 /// Converts a request's files, without a look at this machine's files or environment.
 pub(super) fn convert(request: wire::ApplyComposeRequest) -> Result<Project, Status> {
-    bundle(request)?.convert().map_err(|problems| {
+    parse_bundle(request)?.convert().map_err(|problems| {
         let violations = problems.iter().map(|one| violation(&one.location, &one.text)).collect();
         ValidationError { violations }.into()
     })
@@ -38,7 +38,9 @@ pub(super) fn violation(location: &SourceLocation, problem: &str) -> Violation {
     Violation { field: "files".into(), problem: format!("{place}: {problem}") }
 }
 
-fn bundle(request: wire::ApplyComposeRequest) -> Result<Bundle, Status> {
+/// Checks a request's paths and its number of files, and collects the files and options for the
+/// conversion.
+fn parse_bundle(request: wire::ApplyComposeRequest) -> Result<Bundle, Status> {
     if request.files.is_empty() {
         return Err(invalid("files", "is required"));
     }

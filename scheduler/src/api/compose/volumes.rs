@@ -41,7 +41,7 @@ type Mounts<'a> = (WorkloadName, Vec<&'a str>);
 pub(super) struct VolumePlan {
     handovers: Vec<VolumeHandover>,
     /// The project's workloads that lose or gain a volume, and the etags that they had.
-    involved: BTreeMap<WorkloadName, String>,
+    workloads_to_delete: BTreeMap<WorkloadName, String>,
     /// Which volumes will be reassigned or created, for people.
     pub(super) notes: Vec<String>,
 }
@@ -63,32 +63,25 @@ impl VolumePlan {
     /// that will be created empty.
     pub(super) fn new(project: &CheckedProject, state: &State) -> Result<VolumePlan, Status> {
         let project_name = project.converted.name.as_str();
-        // `services` are the workloads from the Compose files, and `documents` those that the
-        // request's other manifests define. Only services can receive a volume.
-        let (services, documents): (Vec<_>, Vec<_>) =
-            project.workloads().partition(|workload| project.generates(&workload.name));
-        let wanted: Vec<_> = services.iter().map(|one| mounts(&one.name, &one.spec)).collect();
-
-        // All other workloads keep the volumes that they mount: the documents, and the workloads in
-        // the namespace that don't belong to the project.
-        let mut others: Vec<_> = documents.iter().map(|one| mounts(&one.name, &one.spec)).collect();
-        for foreign in state.workloads_in(project_name).filter(|one| !project.owns(one)) {
-            others.push(mounts(&foreign.name, &foreign.spec));
-        }
+        // Only the workloads that are generated from Compose services can receive a volume.
+        let services: Vec<_> =
+            project.workloads().filter(|workload| project.generates(&workload.name)).collect();
+        let service_mounts: Vec<_> =
+            services.iter().map(|service| mounts(&service.name, &service.spec)).collect();
+        let other_mounts = mounts_outside_services(project, state);
 
         let existing: Vec<&Volume> = state.volumes_in(project_name).collect();
-        let handovers = plan_handovers(project_name, &wanted, &others, &existing)
+        let handovers = plan_handovers(project_name, &service_mounts, &other_mounts, &existing)
             .map_err(|problem| Reason::VolumeUnavailable.status(problem))?;
 
         // The project's workloads that lose or gain a volume must be deleted for the handover.
-        // Record each with its etag.
-        let mut involved = BTreeMap::new();
+        let mut workloads_to_delete = BTreeMap::new();
         let mut notes = Vec::new();
         for VolumeHandover { from, to, .. } in &handovers {
             let mut stopped = Vec::new();
             for name in [&from.task.workload, &to.task.workload] {
                 if let Some(workload) = state.workload(name).filter(|one| project.owns(one)) {
-                    involved.insert(name.clone(), workload.etag.clone());
+                    workloads_to_delete.insert(name.clone(), workload.etag.clone());
                     stopped.push(name);
                 }
             }
@@ -98,7 +91,7 @@ impl VolumePlan {
 
         notes.extend(new_volume_notes(&services, &handovers, state));
 
-        Ok(VolumePlan { handovers, involved, notes })
+        Ok(VolumePlan { handovers, workloads_to_delete, notes })
     }
 
     /// Refuses a plan that reassigns a volume which the `authorized` plan doesn't.
@@ -189,19 +182,36 @@ fn mounts<'a>(name: &WorkloadName, spec: &'a WorkloadSpec) -> Mounts<'a> {
     (name.clone(), spec.template.volumes().map(|volume| volume.name.as_str()).collect())
 }
 
+/// Returns the mounts of the workloads that the request's other manifests define, and of those in
+/// the namespace that don't belong to the project.
+fn mounts_outside_services<'a>(project: &'a CheckedProject, state: &'a State) -> Vec<Mounts<'a>> {
+    let mut found = Vec::new();
+    for workload in project.workloads() {
+        if !project.generates(&workload.name) {
+            found.push(mounts(&workload.name, &workload.spec));
+        }
+    }
+    for workload in state.workloads_in(project.converted.name.as_str()) {
+        if !project.owns(workload) {
+            found.push(mounts(&workload.name, &workload.spec));
+        }
+    }
+    found
+}
+
 /// Finds the project's volumes that their workload no longer mounts, and gives each to the workload
 /// that now mounts a volume of that name. Fails if two volumes would get the same ID.
 ///
-/// Only the workloads in `wanted`, which the Compose files define, receive volumes. The `others`
-/// keep those that they mount.
+/// Only the workloads in `service_mounts`, which the Compose files define, receive volumes. Those
+/// in `other_mounts` keep the volumes that they mount.
 fn plan_handovers(
     project: &str,
-    wanted: &[Mounts<'_>],
-    others: &[Mounts<'_>],
+    service_mounts: &[Mounts<'_>],
+    other_mounts: &[Mounts<'_>],
     existing: &[&Volume],
 ) -> Result<Vec<VolumeHandover>, String> {
     let is_mounted = |id: &VolumeId| {
-        wanted.iter().chain(others).any(|(workload, names)| {
+        service_mounts.iter().chain(other_mounts).any(|(workload, names)| {
             id.task.workload == *workload && names.contains(&id.name.as_str())
         })
     };
@@ -215,7 +225,7 @@ fn plan_handovers(
         }
 
         let Some((workload, _)) =
-            wanted.iter().find(|(_, names)| names.contains(&from.name.as_str()))
+            service_mounts.iter().find(|(_, names)| names.contains(&from.name.as_str()))
         else {
             continue;
         };
@@ -265,10 +275,10 @@ impl Deployment {
     pub(super) async fn reassign_volumes(&self) -> Result<(), Status> {
         let plan = self.replan().await?;
 
-        for (name, etag) in &plan.involved {
+        for (name, etag) in &plan.workloads_to_delete {
             self.delete_keeping_volumes(name, etag).await?;
         }
-        for name in plan.involved.keys() {
+        for name in plan.workloads_to_delete.keys() {
             self.wait_until_deleted(name).await?;
         }
 
@@ -371,7 +381,7 @@ impl Deployment {
             }
 
             tokio::time::sleep(RECHECK_INTERVAL).await;
-            self.api.require_leader().await?;
+            self.api.fail_if_cut_off().await?;
         }
     }
 
@@ -475,7 +485,7 @@ mod tests {
                 node: "n1".parse().unwrap(),
             };
             let handovers = sources.iter().map(handover).collect();
-            VolumePlan { handovers, involved: BTreeMap::new(), notes: Vec::new() }
+            VolumePlan { handovers, workloads_to_delete: BTreeMap::new(), notes: Vec::new() }
         };
 
         let authorized = plan(&["app-0/up"]);

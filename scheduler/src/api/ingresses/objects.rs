@@ -34,7 +34,7 @@ pub(super) fn definitions(
     state: &State,
     request: &wire::EnableIngressRequest,
 ) -> Result<Vec<Definition>, Status> {
-    check(request)?;
+    check_request(request)?;
     let exists = |kind, name: &str| state.secret(&SecretId { kind, name: name.into() }).is_some();
 
     let mut definitions = Vec::new();
@@ -52,7 +52,7 @@ pub(super) fn definitions(
     }
 
     // A request without options keeps the existing ones.
-    let options = options(request);
+    let options = global_options(request);
     if !options.is_empty() || !exists(SecretKind::Config, OPTIONS_CONFIG) {
         let mut data = json!({ OPTIONS_KEY: options.join("\n") + "\n" });
         if !request.acme_ca.is_empty() {
@@ -66,7 +66,7 @@ pub(super) fn definitions(
     Ok(definitions)
 }
 
-fn check(request: &wire::EnableIngressRequest) -> Result<(), Status> {
+fn check_request(request: &wire::EnableIngressRequest) -> Result<(), Status> {
     for (field, port) in [("http_port", request.http_port), ("https_port", request.https_port)] {
         if u16::try_from(port).is_err() {
             return Err(invalid(field, "must be at most 65535"));
@@ -83,7 +83,7 @@ fn check(request: &wire::EnableIngressRequest) -> Result<(), Status> {
 }
 
 /// Returns the lines of Caddy's global options.
-fn options(request: &wire::EnableIngressRequest) -> Vec<String> {
+fn global_options(request: &wire::EnableIngressRequest) -> Vec<String> {
     let mut lines = Vec::new();
     if !request.email.is_empty() {
         lines.push(format!("email {}", request.email));

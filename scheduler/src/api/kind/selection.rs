@@ -55,7 +55,7 @@ impl<K: Kind> Selection<K> {
     /// Hides what the caller may not see. Asking only for such namespaces is an error, and not an
     /// empty list.
     pub(in crate::api) fn restrict(self, api: &Api) -> Result<Selection<K>, Status> {
-        let visible = api.namespaces();
+        let visible = api.visible_namespaces();
         if visible
             .as_ref()
             .is_some_and(|own| !own.iter().any(|name| self.namespaces.admits(NAMESPACE, name)))

@@ -50,7 +50,7 @@ impl Api {
         loop {
             // Each check counts against the caller's share of this scheduler's time. `turn` is
             // dropped before the pause, so that waiting doesn't count.
-            let turn = self.turn().await;
+            let turn = self.wait_for_turn().await;
             let check_started = Instant::now();
             let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
                 if is_deletion {
@@ -91,14 +91,14 @@ impl Api {
             tokio::select! {
                 _ = applied.changed() => {}
                 _ = status.changed() => {}
-                // `require_leader` below then finds out whether the leader is lost.
+                // `fail_if_cut_off` below then finds out whether the leader is lost.
                 () = self.cluster.clone().until_stale(STALENESS_MAX) => {}
                 // A volatile object can change without a log entry.
                 () = sleep(RECHECK_INTERVAL), if is_volatile => {}
                 () = sleep(time_left()) => {}
             }
 
-            self.require_leader().await?;
+            self.fail_if_cut_off().await?;
         }
     }
 

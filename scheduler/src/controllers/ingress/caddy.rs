@@ -87,7 +87,7 @@ impl Caddy {
 
     /// Returns the certificate of each host that has one, or `None` if Caddy doesn't answer
     /// `status_path` yet.
-    pub(super) async fn inspect(
+    pub(super) async fn served_certificates(
         &self,
         status_path: &str,
         hosts: impl Iterator<Item = &str>,

@@ -69,12 +69,12 @@ impl Catalog {
         }
 
         for name in to_rebuild {
-            self.put(service(state, &name), name);
+            self.put_service(build_service(state, &name), name);
         }
 
         // The incremental updates must give the same entries as a rebuild of all of them.
         debug_assert!(
-            self.services.iter().all(|(name, (_, known))| *known == service(state, name))
+            self.services.iter().all(|(name, (_, known))| *known == build_service(state, name))
         );
 
         if outdated.nodes_changed {
@@ -140,10 +140,10 @@ impl Catalog {
             return false;
         };
 
-        let new = state.task(id).map(|task| member(task, is_ready(state, task)));
-        if service.tasks.get(&id.slot) != new.as_ref() {
-            match new {
-                Some(member) => service.tasks.insert(id.slot, member),
+        let updated = state.task(id).map(|task| service_task(task, is_ready(state, task)));
+        if service.tasks.get(&id.slot) != updated.as_ref() {
+            match updated {
+                Some(task) => service.tasks.insert(id.slot, task),
                 None => service.tasks.remove(&id.slot),
             };
             self.mark_changed(id.workload.clone());
@@ -162,7 +162,7 @@ impl Catalog {
         service
     }
 
-    fn put(&mut self, service: Option<Service>, name: WorkloadName) {
+    fn put_service(&mut self, service: Option<Service>, name: WorkloadName) {
         let known = self.services.get(&name);
         if known.map(|(_, known)| known) == Some(&service) || known.is_none() && service.is_none() {
             return;
@@ -223,7 +223,7 @@ impl Catalog {
 }
 
 /// Builds a workload's entry in the service catalog: its service IP, tasks and ports.
-fn service(state: &State, name: &WorkloadName) -> Option<Service> {
+fn build_service(state: &State, name: &WorkloadName) -> Option<Service> {
     let workload = state.workload(name)?;
     let falls_back =
         workload.spec.unready_fallback && !state.tasks_of(name).any(|task| is_ready(state, task));
@@ -231,7 +231,7 @@ fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     let mut tasks = BTreeMap::new();
     for task in state.tasks_of(name) {
         let gets_traffic = if falls_back { is_running(task) } else { is_ready(state, task) };
-        tasks.insert(task.id.slot, member(task, gets_traffic));
+        tasks.insert(task.id.slot, service_task(task, gets_traffic));
     }
 
     Some(Service {
@@ -261,7 +261,7 @@ fn catalog_nodes(state: &State) -> BTreeMap<Ipv4Addr, CatalogNode> {
     nodes
 }
 
-fn member(task: &Task, ready: bool) -> ServiceTask {
+fn service_task(task: &Task, ready: bool) -> ServiceTask {
     ServiceTask {
         ip: task.ip,
         ready,
@@ -317,16 +317,16 @@ mod tests {
             catalog.changes_since(&mut first),
             Some(CatalogChange { is_full: true, nodes: Some([].into()), ..Default::default() })
         );
-        catalog.put(service(1), name(1));
-        catalog.put(service(2), name(2));
+        catalog.put_service(service(1), name(1));
+        catalog.put_service(service(2), name(2));
 
         let whole = catalog.changes_since(&mut second).unwrap();
         assert_eq!((whole.is_full, whole.services.len()), (true, 2));
         let delta = catalog.changes_since(&mut first).unwrap();
         assert_eq!((delta.is_full, delta.services.len(), delta.nodes), (false, 2, None));
-        catalog.put(service(1), name(1));
+        catalog.put_service(service(1), name(1));
         assert_eq!(catalog.changes_since(&mut first), None, "nothing has changed");
-        catalog.put(None, name(1));
+        catalog.put_service(None, name(1));
 
         let delta = catalog.changes_since(&mut second).unwrap();
         assert_eq!(delta.services, [(name(1), None)].into());
@@ -343,8 +343,8 @@ mod tests {
         catalog.changes_since(&mut reader);
 
         for number in 0..=TOMBSTONES_MAX {
-            catalog.put(service(1), name(number));
-            catalog.put(None, name(number));
+            catalog.put_service(service(1), name(number));
+            catalog.put_service(None, name(number));
         }
 
         assert!(catalog.services.is_empty() && catalog.changed.is_empty());

@@ -63,10 +63,10 @@ pub(super) struct ActiveSession {
     lacks_images: bool,
     pending_reports: PendingReports,
     /// In-flight Raft proposals that carry this node's status reports.
-    proposals: FuturesUnordered<BoxFuture<'static, Result<Reply, ProposeError>>>,
+    report_proposals: FuturesUnordered<BoxFuture<'static, Result<Reply, ProposeError>>>,
     /// The node's heartbeat that can't be acknowledged until a Raft quorum has confirmed that this
     /// scheduler is still the leader.
-    confirming: FuturesUnordered<BoxFuture<'static, Option<u64>>>,
+    leader_checks: FuturesUnordered<BoxFuture<'static, Option<u64>>>,
     /// Sequence number of the node's latest heartbeat, if the Raft leadership check that must
     /// precede its acknowledgment hasn't started.
     unacknowledged_heartbeat: Option<u64>,
@@ -97,8 +97,8 @@ impl ActiveSession {
             queue,
             sent: None,
             lacks_images: false,
-            proposals: FuturesUnordered::new(),
-            confirming: FuturesUnordered::new(),
+            report_proposals: FuturesUnordered::new(),
+            leader_checks: FuturesUnordered::new(),
             unacknowledged_heartbeat: None,
             renewer,
         }
@@ -151,12 +151,13 @@ impl ActiveSession {
                     Err(status) if status.code() == Code::InvalidArgument => return Some(status),
                     Ok(None) | Err(_) => return None,
                 },
-                // A report may be lost, so end the session: the agent reports everything when it
-                // reconnects.
-                Some(result) = self.proposals.next() => if let Err(error) = result {
+                // A failed proposal may have lost a report, so end the session: the agent reports
+                // everything when it reconnects.
+                Some(result) = self.report_proposals.next() => if let Err(error) = result {
                     return Some(error.into())
                 },
-                Some(confirmed) = self.confirming.next() => self.acknowledge_heartbeat(confirmed),
+                Some(confirmed) = self.leader_checks.next() =>
+                    self.acknowledge_heartbeat(confirmed),
                 () = signals.changed.notified(), if !assignment_due => assignment_due = true,
                 _ = refresh.tick(), if self.lacks_images && !assignment_due =>
                     assignment_due = true,
@@ -281,11 +282,11 @@ impl ActiveSession {
     }
 
     fn propose_reports(&mut self) {
-        if self.proposals.len() >= PROPOSALS_MAX {
+        if self.report_proposals.len() >= PROPOSALS_MAX {
             return;
         }
 
-        let in_flight = !self.proposals.is_empty();
+        let in_flight = !self.report_proposals.is_empty();
         let Some(mut op) = self.pending_reports.take(in_flight) else { return };
         self.cluster.handle().view(|state| drop_foreign(state, &mut op));
 
@@ -296,21 +297,21 @@ impl ActiveSession {
         }
 
         let cluster = self.cluster.clone();
-        self.proposals.push(Box::pin(async move { cluster.propose_as_leader(op).await }));
+        self.report_proposals.push(Box::pin(async move { cluster.propose_as_leader(op).await }));
     }
 
     /// Asks a Raft quorum to confirm that this scheduler is still the leader, so that the node's
     /// latest heartbeat can be acknowledged. The check starts after that heartbeat's arrival, and
     /// only one is in flight at a time.
     fn start_confirming_leadership(&mut self) {
-        if !self.confirming.is_empty() {
+        if !self.leader_checks.is_empty() {
             return;
         }
 
         if let Some(sequence) = self.unacknowledged_heartbeat.take() {
             let handle = self.cluster.handle().clone();
             let at = self.sessions.next_confirmation();
-            self.confirming.push(Box::pin(async move {
+            self.leader_checks.push(Box::pin(async move {
                 sleep_until(at.into()).await;
                 handle.read_index().await.map(|_| sequence)
             }));

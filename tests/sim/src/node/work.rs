@@ -26,7 +26,7 @@ pub(super) fn name(action: &InstanceAction) -> &'static str {
         InstanceAction::Send(_) => "send",
         InstanceAction::Checkpoint(_) => "checkpoint",
         InstanceAction::Release => "release",
-        InstanceAction::Retain => "serve-pages",
+        InstanceAction::RetainFrozen => "serve-pages",
         InstanceAction::Thaw => "thaw",
         InstanceAction::Pause => "pause",
         InstanceAction::Unpause => "unpause",
@@ -69,7 +69,7 @@ impl Node {
                 unreachable!("simulated tasks have no sidecars")
             }
             // The simulated source always serves page requests, so there is nothing to start.
-            InstanceAction::Retain => return,
+            InstanceAction::RetainFrozen => return,
             InstanceAction::Cancel => {
                 let job = self.agent.jobs.get(id).map_or(0, |job| job.number);
                 self.after(1, NodeTimer::Work(id.clone(), job, JobStep::Cancelled), fabric);

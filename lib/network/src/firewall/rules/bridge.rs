@@ -40,19 +40,19 @@ pub(super) fn table(node: &Node<'_>, rules: &FirewallRules) -> String {
 /// Renders the sets of the source MAC and IP addresses that tasks may use. `owners` ties them to
 /// the instance's veth. `senders` has no interface, because the node itself sends buffered frames.
 fn source_sets(rules: &FirewallRules) -> String {
-    let sources_of = |task: Ipv4Addr| {
-        addresses_of(rules, task).map(move |address| format!("{} . {address}", Mac::of(task)))
+    let sources_of = |task_ip: Ipv4Addr| {
+        addresses_of(rules, task_ip).map(move |address| format!("{} . {address}", Mac::of(task_ip)))
     };
 
     let mut owners = Vec::new();
-    for (instance, task) in &rules.instances {
-        for source in sources_of(*task) {
+    for (instance, task_ip) in &rules.instances {
+        for source in sources_of(*task_ip) {
             owners.push(format!("\"{}\" . {source}", host_end_name(instance)));
         }
     }
 
-    let tasks: BTreeSet<Ipv4Addr> = rules.instances.values().copied().collect();
-    let senders = tasks.into_iter().flat_map(sources_of);
+    let task_ips: BTreeSet<Ipv4Addr> = rules.instances.values().copied().collect();
+    let senders = task_ips.into_iter().flat_map(sources_of);
 
     [
         set("owners", "ifname . ether_addr . ipv4_addr", owners),

@@ -109,7 +109,7 @@ fn untracked_chains(node: &Node<'_>) -> String {
 
 /// Renders the chain for packets to floating IPs, and its sets. The set `detours` records the
 /// floating IPs for which outside clients still send packets to this node, although the task is on
-/// another.
+/// another. `forwarded_floating_ips` reads that set.
 fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let overlay_range = node.spec.overlay.trunc();
     let ports_set = floating_ports_set(rules);

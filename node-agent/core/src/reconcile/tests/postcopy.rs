@@ -26,7 +26,7 @@ fn source_is_retained_until_target_is_filled() {
     let committed = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Committed)]);
     assert_eq!(node.step(&committed), [], "the send worker finishes on its own");
     node.observe("redis-0@1", InstanceEvent::Sent { stats: MigrationStats::default() });
-    assert_eq!(node.step(&committed), [InstanceAction::Retain]);
+    assert_eq!(node.step(&committed), [InstanceAction::RetainFrozen]);
 
     let resumed = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Resumed)]);
     assert_eq!((node.step(&resumed), node.milestone(&resumed)), (vec![], None));
@@ -54,14 +54,17 @@ fn restarted_source_stays_retained() {
         .instances
         .insert("redis-0@1".parse().unwrap(), Instance::new(InstanceStage::Frozen, 0));
     let resumed = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Resumed)]);
-    assert_eq!((node.step(&resumed), node.step(&resumed)), (vec![InstanceAction::Retain], vec![]));
+    assert_eq!(
+        (node.step(&resumed), node.step(&resumed)),
+        (vec![InstanceAction::RetainFrozen], vec![])
+    );
 }
 
 #[test]
 fn target_reports_filled() {
     let mut node = TestNode::default();
     let mut adopted = Instance::new(InstanceStage::Running, 0);
-    adopted.filling = true;
+    adopted.filling_memory = true;
     node.observed.instances.insert("redis-0@2".parse().unwrap(), adopted);
 
     let at = |phase| {

@@ -74,9 +74,9 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
         .filter_map(|(_, open)| open.number)
         .collect();
     for number in not_hung_up {
-        if holder(number, TerminalDevice::Master, processes).is_none()
-            && session(number, processes).is_none()
-            && let Some(process) = holder(number, TerminalDevice::Slave, processes)
+        if process_holding(number, TerminalDevice::Master, processes).is_none()
+            && session_controlled_by(number, processes).is_none()
+            && let Some(process) = process_holding(number, TerminalDevice::Slave, processes)
         {
             blockers.push((process.name.clone(), TerminalBlocker::NoSession));
         }
@@ -108,8 +108,8 @@ pub(super) fn corrections(
     wanted: &TerminalSession,
     processes: &[ProcessTerminals],
 ) -> Option<Vec<(i32, TerminalIoctl)>> {
-    let found =
-        session(number, processes).filter(|found| found.members.is_superset(&wanted.members))?;
+    let found = session_controlled_by(number, processes)
+        .filter(|found| found.members.is_superset(&wanted.members))?;
 
     let mut requests = Vec::new();
     for process in members(number, processes) {
@@ -128,7 +128,7 @@ fn terminal(number: u32, processes: &[ProcessTerminals]) -> Terminal {
     let size = descriptors(processes)
         .filter(|(_, open)| open.number == Some(number))
         .find_map(|(_, open)| open.size);
-    let session = session(number, processes);
+    let session = session_controlled_by(number, processes);
     let opener = opener(number, processes).map(|process| process.name.pid);
 
     // CRIU may count the session leader among the processes that have the terminal open.
@@ -142,7 +142,7 @@ fn terminal(number: u32, processes: &[ProcessTerminals]) -> Terminal {
     }
 }
 
-fn session(number: u32, processes: &[ProcessTerminals]) -> Option<TerminalSession> {
+fn session_controlled_by(number: u32, processes: &[ProcessTerminals]) -> Option<TerminalSession> {
     let members = || members(number, processes);
     Some(TerminalSession {
         leader: members().find(|process| process.is_leader)?.name.pid,
@@ -154,13 +154,13 @@ fn session(number: u32, processes: &[ProcessTerminals]) -> Option<TerminalSessio
 /// Returns the process in which CRIU recreates a terminal: the holder of the master, or else of the
 /// slave.
 fn opener(number: u32, processes: &[ProcessTerminals]) -> Option<&ProcessTerminals> {
-    holder(number, TerminalDevice::Master, processes)
-        .or_else(|| holder(number, TerminalDevice::Slave, processes))
+    process_holding(number, TerminalDevice::Master, processes)
+        .or_else(|| process_holding(number, TerminalDevice::Slave, processes))
 }
 
 /// Returns the process with the lowest PID that has a terminal open through the given device
 /// (master, slave or `/dev/tty`).
-fn holder(
+fn process_holding(
     number: u32,
     device: TerminalDevice,
     processes: &[ProcessTerminals],

@@ -37,7 +37,7 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
     let container_mount_ids: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
     for process in &facts.processes {
         blockers.extend(membership_blockers(process, &facts.init, &container_pids));
-        blockers.extend(conditions::conditions(process, facts));
+        blockers.extend(conditions::process_blockers(process, facts));
         for fd in &process.descriptors {
             blockers.extend(descriptor_blocker(process, fd, &container_mount_ids));
         }
@@ -49,14 +49,14 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
     let open_socket_inodes: BTreeSet<u64> =
         sockets(&facts.processes).map(|(_, fd)| fd.inode()).collect();
     for (owner, fd) in sockets(&facts.processes) {
-        blockers.extend(outside_peer(owner, fd, facts, &open_socket_inodes));
+        blockers.extend(outside_peer_blocker(owner, fd, facts, &open_socket_inodes));
     }
     for (owner, fd) in sockets(&facts.processes) {
-        blockers.extend(not_accepted(owner, fd, facts));
+        blockers.extend(unaccepted_connections_blocker(owner, fd, facts));
     }
 
-    blockers.extend(outside_locks(facts, &container_pids));
-    blockers.extend(facts.over_limit.clone());
+    blockers.extend(outside_lock_blockers(facts, &container_pids));
+    blockers.extend(facts.memory_limit_blocker.clone());
     blockers.extend(facts.cgroup_setting.clone().map(|file| Blocker::Cgroup { file }));
 
     blockers
@@ -372,33 +372,33 @@ fn sockets(processes: &[ProcessFacts]) -> impl Iterator<Item = (&ProcessFacts, &
 
 /// Returns a migration blocker if the peer of a Unix socket is outside the container. `open` holds
 /// the inodes of all sockets that the container's processes have open.
-fn outside_peer(
+fn outside_peer_blocker(
     process: &ProcessFacts,
     fd: &Descriptor,
     facts: &ContainerFacts,
     open: &BTreeSet<u64>,
 ) -> Option<Blocker> {
-    let socket = facts.unix.get(&fd.inode())?;
+    let socket = facts.unix_sockets.get(&fd.inode())?;
     let peer = socket.peer.filter(|peer| !open.contains(peer))?;
 
     // Peer 0 means not accepted yet. If the listener is in the container, both ends are inside.
     let is_listener = |(inode, other): (&u64, &UnixSocket)| {
         open.contains(inode) && other.waiting.contains(&fd.inode())
     };
-    if peer == 0 && facts.unix.iter().any(is_listener) {
+    if peer == 0 && facts.unix_sockets.iter().any(is_listener) {
         return None;
     }
 
-    let address = socket.name.clone().or_else(|| facts.unix.get(&peer)?.name.clone());
+    let address = socket.name.clone().or_else(|| facts.unix_sockets.get(&peer)?.name.clone());
     Some(Blocker::OutsidePeer { process: process.name.clone(), fd: fd.fd, address })
 }
 
-fn not_accepted(
+fn unaccepted_connections_blocker(
     process: &ProcessFacts,
     fd: &Descriptor,
     facts: &ContainerFacts,
 ) -> Option<Blocker> {
-    let waiting = facts.waiting.iter().find(|waiting| waiting.inode == fd.inode())?;
+    let waiting = facts.stalled_listeners.iter().find(|waiting| waiting.inode == fd.inode())?;
     let address = waiting.address;
     let connections = waiting.connections;
     Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
@@ -410,7 +410,7 @@ fn not_accepted(
 /// A lock can belong to the container even if the kernel reports another PID as its holder: a
 /// flock(2) lock belongs to the open file description, which children keep after the locking
 /// process exits.
-fn outside_locks(facts: &ContainerFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
+fn outside_lock_blockers(facts: &ContainerFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
     let fds = facts.processes.iter().flat_map(|process| &process.descriptors);
     let own: BTreeSet<&locks::LockEntry> = fds.flat_map(|fd| &fd.locks).collect();
 

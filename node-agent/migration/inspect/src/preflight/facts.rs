@@ -43,7 +43,7 @@ pub(super) struct ContainerFacts {
     /// The root directory of a chrooted init process, if it prevents a dump.
     pub(super) unsupported_root: Option<PathBuf>,
     /// Host PIDs of the processes that share their address space with another process.
-    pub(super) sharing: BTreeSet<i32>,
+    pub(super) address_space_sharers: BTreeSet<i32>,
     /// Local ports that have a half-open TCP connection.
     pub(super) half_open: BTreeSet<u16>,
     /// Inodes of TCP sockets whose local peer was closed with data still to deliver.
@@ -54,13 +54,13 @@ pub(super) struct ContainerFacts {
     pub(super) cgroup_setting: Option<PathBuf>,
     pub(super) mounts: Vec<Mount>,
     /// The Unix sockets in the container's network namespace, keyed by inode.
-    pub(super) unix: BTreeMap<u64, UnixSocket>,
+    pub(super) unix_sockets: BTreeMap<u64, UnixSocket>,
     /// TCP listeners with connections that stayed unaccepted across several scans of the container.
-    pub(super) waiting: Vec<AcceptQueue>,
+    pub(super) stalled_listeners: Vec<AcceptQueue>,
     /// The file locks of all processes on the node.
     pub(super) locks: Vec<locks::LockEntry>,
     /// Set if the container's copy wouldn't fit its memory limit.
-    pub(super) over_limit: Option<Blocker>,
+    pub(super) memory_limit_blocker: Option<Blocker>,
 }
 
 /// Information collected about one process for the migration preflight checks.
@@ -77,12 +77,12 @@ pub(super) struct ProcessFacts {
     pub(super) tracer: i32,
     /// Whether the process has pending real-time signals while its user has too many signals queued
     /// to migrate. The kernel counts queued signals only per user, not per process.
-    pub(super) has_many_signals: bool,
+    pub(super) has_too_many_queued_signals: bool,
     /// The soft `RLIMIT_NOFILE`.
     pub(super) open_files_max: Option<u64>,
     pub(super) bits32: bool,
     pub(super) threads: u64,
-    /// Number of all memory mappings, including those that `mappings` omits.
+    /// Number of all memory mappings, including those that `possibly_blocking_mappings` omits.
     pub(super) mapping_count: u64,
     pub(super) memory: MemoryUsage,
     pub(super) huge_bytes: u64,
@@ -169,7 +169,7 @@ pub(super) fn process(
             0 => 0,
             thread => process_of(thread),
         },
-        has_many_signals: has_many_signals(pid, &fields),
+        has_too_many_queued_signals: has_too_many_queued_signals(pid, &fields),
         open_files_max: open_files_max(&dir),
         bits32: is_32_bit(&proc_path),
         threads: fields.innermost("Threads").into(),
@@ -178,7 +178,7 @@ pub(super) fn process(
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
         namespaces: namespaces(&proc_path)?,
         descriptors: descriptors(pid, &proc_path, sockets, budget)?,
-        mappings: mappings(&maps, &proc_path, budget)?,
+        mappings: possibly_blocking_mappings(&maps, &proc_path, budget)?,
     })
 }
 
@@ -205,7 +205,7 @@ fn process_of(thread: i32) -> i32 {
     status(thread).map_or(thread, |status| Fields::of(&status).innermost("Tgid").cast_signed())
 }
 
-fn has_many_signals(pid: i32, status: &Fields<'_>) -> bool {
+fn has_too_many_queued_signals(pid: i32, status: &Fields<'_>) -> bool {
     let queued = status.get("SigQ").split('/').next().and_then(|count| count.parse::<u64>().ok());
     let threads = || {
         procfs::process::Process::new(pid).and_then(|process| process.tasks()).into_iter().flatten()
@@ -248,7 +248,11 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
 }
 
 /// Returns a process's mappings of deleted files, kernel objects and devices (proc_pid_maps(5)).
-fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Mapping>> {
+fn possibly_blocking_mappings(
+    maps: &str,
+    proc_path: &Path,
+    budget: &mut MemoryBudget,
+) -> io::Result<Vec<Mapping>> {
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for line in maps.lines() {
@@ -262,7 +266,7 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
             continue;
         }
 
-        let path = base.join("map_files").join(range);
+        let path = proc_path.join("map_files").join(range);
         let meta = fs::metadata(&path).ok();
         budget.spend(size_of::<Mapping>() + link.len())?;
         found.push(Mapping {
@@ -350,7 +354,9 @@ mod tests {
         let maps = "7f00-7f01 rw-s 00000000 00:01 7      /memfd:pool (deleted)\n\
                     7f01-7f02 r--s 00001000 00:01 7      /memfd:pool (deleted)\n\
                     7f02-7f03 rw-s 00000000 00:01 8      /memfd:pool (deleted)\n";
-        let found = mappings(maps, Path::new("/proc/self"), &mut MemoryBudget::default()).unwrap();
+        let found =
+            possibly_blocking_mappings(maps, Path::new("/proc/self"), &mut MemoryBudget::default())
+                .unwrap();
         assert_eq!(found.len(), 2);
     }
 

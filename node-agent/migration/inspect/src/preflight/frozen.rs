@@ -30,9 +30,7 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
         return Ok(Some(Blocker::Entered { process: facts::name(*pid) }));
     }
 
-    // Check the container's own cgroups, and for a zombie beside a chrooted init. These checks are
-    // separate, because they run again once CRIU has seized the processes.
-    if let Some(blocker) = inspect_seized(init, freezer)? {
+    if let Some(blocker) = inspect_cgroups_and_zombies(init, freezer)? {
         return Ok(Some(blocker));
     }
 
@@ -54,9 +52,14 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
 ///
 /// # Errors
 /// Fails if the container's processes can't be listed.
-pub fn inspect_seized(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, FreezerError> {
+pub fn inspect_cgroups_and_zombies(
+    init: i32,
+    freezer: &Freezer,
+) -> Result<Option<Blocker>, FreezerError> {
     let file = cgroups::unsupported(freezer).context("read the container's cgroups")?;
     let has_zombies =
         || !freezer.pids().is_ok_and(|pids| zombies::children_of(pids.into_iter()).is_empty());
-    Ok(file.map(|file| Blocker::Cgroup { file }).or_else(|| zombies::in_chroot(init, has_zombies)))
+    Ok(file
+        .map(|file| Blocker::Cgroup { file })
+        .or_else(|| zombies::chroot_blocker(init, has_zombies)))
 }

@@ -15,8 +15,9 @@ use super::report::{Blocker, PreflightReport};
 use super::{PreflightError, diag};
 
 impl PreflightReport {
-    /// Merges one container's preflight report into the report for its whole task.
-    pub fn add(&mut self, container: &str, other: PreflightReport) {
+    /// Merges one container's preflight report into the report for its whole task, and labels each
+    /// of its blockers with the container's name.
+    pub fn add_labeled(&mut self, container: &str, other: PreflightReport) {
         let named = |blocker| Blocker::InContainer {
             container: container.to_owned(),
             blocker: Box::new(blocker),

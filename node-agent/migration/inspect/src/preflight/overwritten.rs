@@ -97,7 +97,8 @@ pub fn maps_other_version(vma: &Vma, current: &fs::Metadata) -> io::Result<bool>
     // A copy-up for chmod(2) or rename(2) keeps the size and the time, whose member was renamed
     // twice.
     let mapped = KernelStruct::read("file", vma.file)?.follow("f_inode", "inode")?;
-    let old_name = ["i_mtime.tv_sec", "__i_mtime.tv_sec"].into_iter().find(|name| mapped.has(name));
+    let old_name =
+        ["i_mtime.tv_sec", "__i_mtime.tv_sec"].into_iter().find(|name| mapped.has_member(name));
     let modified = mapped.get::<u64>(old_name.unwrap_or("i_mtime_sec"))?.cast_signed();
     let has_changed = modified != current.mtime() || mapped.get::<u64>("i_size")? != current.size();
     Ok(has_changed && mapped.get::<u64>("i_ino")? != current.ino())

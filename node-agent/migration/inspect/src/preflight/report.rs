@@ -338,6 +338,7 @@ impl Blocker {
         match self {
             Self::InContainer { blocker, .. } => blocker.timeout(),
             Self::Process { condition, .. } => match condition {
+                // During each login, `sshd` runs a process that has no free descriptors.
                 NoDescriptors(_) => Some(LOGIN_TIMEOUT),
                 DeferredHandshake(_) | ClosedSender(_) => Some(DEFERRED_HANDSHAKE_TIMEOUT),
                 SharedMemory | QueuedSignals(_) | ZombiesInChroot | PartlyRead(_) | AioPoll

@@ -80,8 +80,9 @@ impl TargetRequirements {
     /// doesn't meet. The caller compares CRIU versions separately.
     #[must_use]
     pub fn unmet(&self, capacity: &TargetCapacity) -> Vec<Blocker> {
-        let paths = self.paths.intersection(&capacity.absent).cloned();
-        let mut blockers: Vec<Blocker> = paths.map(|path| Blocker::NoSuchPath { path }).collect();
+        let missing_mount_points = self.paths.intersection(&capacity.absent).cloned();
+        let mut blockers: Vec<Blocker> =
+            missing_mount_points.map(|path| Blocker::NoSuchPath { path }).collect();
         for (of, needed, available) in [
             (TargetResource::Memory, self.memory_bytes, capacity.memory_bytes),
             (TargetResource::HugePages, self.huge_bytes, capacity.huge_bytes),
@@ -93,10 +94,9 @@ impl TargetRequirements {
             }
         }
 
-        if !capacity.bits32
-            && let Some(process) = &self.bits32
-        {
-            blockers.push(Blocker::Bits32 { process: process.clone() });
+        let target_runs_32_bit = capacity.bits32;
+        if !target_runs_32_bit && let Some(process_32_bit) = &self.bits32 {
+            blockers.push(Blocker::Bits32 { process: process_32_bit.clone() });
         }
 
         blockers

@@ -42,7 +42,7 @@ pub(super) fn unrestorable(
 }
 
 /// CRIU needs `/proc` in the root directory of the container's init to dump zombies.
-pub(super) fn in_chroot(init: i32, has_zombies: impl FnOnce() -> bool) -> Option<Blocker> {
+pub(super) fn chroot_blocker(init: i32, has_zombies: impl FnOnce() -> bool) -> Option<Blocker> {
     (is_chrooted(init) && has_zombies()).then(|| Blocker::Process {
         process: facts::name(init),
         condition: ProcessCondition::ZombiesInChroot,

@@ -217,9 +217,8 @@ fn check_deleted(
     let id = entry.file_id()?;
     let stand_in_id = entry.stand_in()?;
     let named_file = |id| named.get(&id).ok_or(MalformedMessage::Incomplete);
-    let NamedFile { path, mount, .. } = named_file(id)?;
+    let NamedFile { path, mount: recorded_mount, .. } = named_file(id)?;
 
-    // `check_path` returns the mount that the path leads to.
     let stand_in_mount = match entry.kind()? {
         remap_kind::LINKED => {
             tree.check_path(&named_file(stand_in_id)?.path, FinalSymlink::Followed)?
@@ -231,7 +230,7 @@ fn check_deleted(
         _procfs_remap => return Ok(()),
     };
     // The deleted file's recorded mount, its path and its stand-in must all agree on the mount.
-    let is_on_same_mount = *mount == Some(stand_in_mount.id)
+    let is_on_same_mount = *recorded_mount == Some(stand_in_mount.id)
         && tree.check_path(path, FinalSymlink::NotFollowed)?.id == stand_in_mount.id;
     require!(is_on_same_mount, "the mount ID of deleted file {path:?} does not match its path");
 

@@ -64,7 +64,8 @@ impl FilterChains<'_> {
     /// The images must use one of two methods throughout: the main thread installs its filters for
     /// all threads (`SECCOMP_FILTER_FLAG_TSYNC`), or each thread installs its own. With a mix of
     /// both, the kernel installs nothing for the main thread, and CRIU mistakes the return value
-    /// for success. `add_missing` rejects a mix, by requiring the same flags of every filter.
+    /// for success. `add_missing_filters` rejects a mix, by requiring the same flags of every
+    /// filter.
     fn ensure_process(
         &mut self,
         DumpedProcess { pid, threads }: &DumpedProcess,
@@ -84,7 +85,7 @@ impl FilterChains<'_> {
                 thread.seccomp_mode == libc::SECCOMP_MODE_FILTER,
                 "a thread of process {pid} has no seccomp filter"
             );
-            self.add_missing(thread.first_filter as usize, flags)?;
+            self.add_missing_filters(thread.first_filter as usize, flags)?;
         }
 
         Ok(())
@@ -93,7 +94,11 @@ impl FilterChains<'_> {
     /// Adds any of this node's seccomp filters that are missing from a thread's chain: the linked
     /// list of its filters, from the oldest, at index `first`, to the newest. Each filter in the
     /// chain must have exactly `flags`, apart from `FLAG_LOG`.
-    fn add_missing(&mut self, first: usize, flags: u32) -> Result<(), ImageValidationError> {
+    fn add_missing_filters(
+        &mut self,
+        first: usize,
+        flags: u32,
+    ) -> Result<(), ImageValidationError> {
         let mut missing: Vec<_> = self.required.iter().collect();
         let mut next = Some(first);
         while let Some(index) = next {

@@ -94,6 +94,11 @@ impl Container {
         freezer.pids().is_ok_and(|pids| BTreeSet::from_iter(pids).iter().eq(self.ids_by_pid.keys()))
     }
 
+    /// Returns whether the process with this host PID is in the container and hasn't exited.
+    pub(super) fn has_live_process(&self, pid: i32) -> bool {
+        self.id_of(pid) != 0
+    }
+
     /// Translates a host PID to a container PID. Returns 0 if the process isn't in the container or
     /// has exited.
     pub(super) fn id_of(&self, pid: i32) -> u32 {
@@ -189,7 +194,7 @@ fn ensure_in_time(started: Instant, timeout: Duration) -> io::Result<()> {
 }
 
 /// Opens a directory of the container, without following links.
-pub(super) fn directory(init: i32, path: &str) -> io::Result<OwnedFd> {
+pub(super) fn open_dir_no_symlinks(init: i32, path: &str) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = open(MountView::of(init)?.root(), flags, Mode::empty())?;
     Ok(openat2(

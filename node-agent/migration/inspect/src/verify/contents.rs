@@ -70,7 +70,7 @@ impl ContentChecksums {
     /// Verifies a restored container's memory against the checksums in its CRIU image directory, if
     /// there are any.
     pub(super) fn verify(container: &Container, images: &Path) -> Result<(), VerifyError> {
-        if !has_contents(images) {
+        if !has_content_checksums(images) {
             return Ok(());
         }
 
@@ -98,7 +98,7 @@ impl ContentChecksums {
 /// container's memory must be present before CRIU's `post-restore` hook ends, so that it can be
 /// checked.
 #[must_use]
-pub fn has_contents(images: &Path) -> bool {
+pub fn has_content_checksums(images: &Path) -> bool {
     images.join(CONTENTS_FILE).exists()
 }
 
@@ -116,25 +116,16 @@ impl ChecksumPass<'_> {
             // A process that has migrated before keeps its old vDSO as anonymous memory, which CRIU
             // may rewrite. Only the source guesses which mapping that is. The target starts with
             // the source's `skipped` list, so that both leave out the same ranges.
-            let is_vdso =
+            let is_old_vdso =
                 self.side == Side::Source && may_be_old_vdso(permissions, mapping.line.name, span);
             let is_shared = permissions.ends_with('s');
 
-            if mapping.belongs_to_kernel() || is_vdso {
+            if mapping.belongs_to_kernel() || is_old_vdso {
                 self.contents.skipped.push((process.id, span.start, span.end));
             } else if is_shared {
                 self.add_shared_mapping(&name, pid, &mapping)?;
             } else {
-                // Of a private mapping, only the pages that can be nonzero are read: those that its
-                // file has data for, and those in memory or swap. hugetlbfs doesn't report a file's
-                // holes, so all of its pages would count as data.
-                let is_hugetlb = mapping.has_flag("ht");
-                if mapping.line.has_file() && !is_hugetlb {
-                    add_file_data(pid, &mapping, &mut private_pages)?;
-                }
-                if mapping.is_populated {
-                    add_populated(&pagemap, span, &mut private_pages)?;
-                }
+                add_possibly_nonzero(pid, &pagemap, &mapping, &mut private_pages)?;
             }
         }
 
@@ -229,6 +220,25 @@ impl Mapping<'_> {
     fn has_flag(&self, flag: &str) -> bool {
         self.flags.split_ascii_whitespace().any(|other| other == flag)
     }
+}
+
+/// Adds to `pages` those pages of a private mapping that can be nonzero: those that its file has
+/// data for, and those in memory or swap.
+fn add_possibly_nonzero(
+    pid: i32,
+    pagemap: &File,
+    mapping: &Mapping<'_>,
+    pages: &mut Ranges,
+) -> io::Result<()> {
+    // hugetlbfs doesn't report a file's holes, so all of its pages would count as data.
+    let is_hugetlb = mapping.has_flag("ht");
+    if mapping.line.has_file() && !is_hugetlb {
+        add_file_data(pid, mapping, pages)?;
+    }
+    if mapping.is_populated {
+        add_populated(pagemap, mapping.line.span, pages)?;
+    }
+    Ok(())
 }
 
 /// Adds to `pages` those pages of a private file mapping that are backed by file data, so that only

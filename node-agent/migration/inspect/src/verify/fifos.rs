@@ -26,7 +26,8 @@ pub(super) fn reopen(expected: &Snapshot, container: &Container) {
             .value(Row::Descriptors, subject, Property::Object)
             .is_some_and(|path| path.starts_with('/'))
     };
-    // Each further descriptor of an object has a fact that names the object's first descriptor.
+    // The snapshot describes a pipe only under its first descriptor. Each further descriptor just
+    // has a fact that names the first, so these are the first descriptors of shared objects.
     let shared_descriptors: BTreeSet<&str> = expected
         .facts(Row::Descriptors)
         .filter(|fact| fact.property == Property::FirstDescriptor)

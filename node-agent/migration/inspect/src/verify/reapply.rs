@@ -23,7 +23,7 @@ use rustix::net::{connect, connect_unspec, getsockname};
 use rustix::process::Pid;
 use rustix::thread::{CapabilitySet, CpuSet, capabilities, sched_setaffinity, set_capabilities};
 
-use super::container::{Container, directory};
+use super::container::{Container, open_dir_no_symlinks};
 use super::inspect::process::LIMITS;
 use super::property::Property;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
@@ -260,7 +260,7 @@ fn restore_dev_symlink(init: i32, fact: &Fact<'_>) -> io::Result<()> {
     };
 
     let target = fact.value;
-    let dev = directory(init, "/dev")?;
+    let dev = open_dir_no_symlinks(init, "/dev")?;
     match readlinkat(&dev, name, []) {
         Ok(present) if present.as_bytes() == target.as_bytes() => return Ok(()),
         Err(rustix::io::Errno::NOENT) => {}

@@ -8,7 +8,7 @@ use dray_process::inject::{InjectionSession, inject_syscalls};
 use dray_process::ranges::PAGE_BYTES;
 
 use super::Row;
-use super::container::{Container, directory};
+use super::container::{Container, open_dir_no_symlinks};
 use super::property::Property;
 use super::snapshot::{FactSubject, Snapshot};
 
@@ -22,8 +22,8 @@ pub(super) fn restore(expected: &Snapshot, container: &Container) -> io::Result<
     }
 
     // The path is untrusted, and a symlink in it could lead through `/proc` to one of CRIU's
-    // directories. `directory` is called only to rule that out: it fails on any symlink.
-    directory(container.init, root)?;
+    // directories. The directory is opened only to rule that out.
+    open_dir_no_symlinks(container.init, root)?;
     // The checked path must mean the same to init, so it must be absolute, and init must still be
     // at the namespace's root. The path and its NUL are passed in one page of init's memory.
     let fits_in_page = (root.len() as u64) < PAGE_BYTES;

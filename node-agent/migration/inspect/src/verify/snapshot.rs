@@ -130,22 +130,7 @@ impl Snapshot {
 
         // Most entries are equal as whole strings, and needn't be split into facts.
         entries.filter(|(_, expected, actual)| expected != actual).flat_map(
-            |((row, subject), expected, actual)| {
-                let expected: BTreeSet<_> = pairs(expected).collect();
-                let actual: BTreeSet<_> = pairs(actual).collect();
-                let new_values: BTreeMap<&str, &str> =
-                    actual.difference(&expected).copied().collect();
-                let lost = expected.difference(&actual);
-
-                lost.map(|&(key, was)| Difference {
-                    row,
-                    subject,
-                    property: Property::decode(key),
-                    was,
-                    is: new_values.get(key).copied(),
-                })
-                .collect::<Vec<_>>()
-            },
+            |((row, subject), expected, actual)| missing_facts(row, subject, expected, actual),
         )
     }
 
@@ -284,6 +269,26 @@ fn names_deleted_link(deleted: &str, named: &str) -> bool {
 
 fn pairs(lines: &str) -> impl Iterator<Item = (&str, &str)> {
     lines.lines().filter_map(|line| line.split_once('\t'))
+}
+
+/// Compares two snapshots' entries for one row and subject. Returns a difference for each expected
+/// fact that the actual entry lacks, with the property's new value if it has one.
+fn missing_facts<'a>(
+    row: Row,
+    subject: FactSubject,
+    expected_entry: &'a str,
+    actual_entry: &'a str,
+) -> Vec<Difference<'a>> {
+    let expected: BTreeSet<_> = pairs(expected_entry).collect();
+    let actual: BTreeSet<_> = pairs(actual_entry).collect();
+    let new_values: BTreeMap<&str, &str> = actual.difference(&expected).copied().collect();
+
+    let mut differences = Vec::new();
+    for &(key, was) in expected.difference(&actual) {
+        let is = new_values.get(key).copied();
+        differences.push(Difference { row, subject, property: Property::decode(key), was, is });
+    }
+    differences
 }
 
 fn sanitize(text: &str) -> String {

@@ -22,7 +22,7 @@ use dray_process::sys::socket;
 use rustix::fs::{AtFlags, Dir, FileType, Stat, fstat, statat};
 
 use super::Row;
-use super::container::{Container, directory};
+use super::container::{Container, open_dir_no_symlinks};
 use super::property::Property;
 use super::snapshot::{Fact, FactSubject, Snapshot};
 use crate::proc::ProcDir;
@@ -56,7 +56,7 @@ pub fn bound_sockets(init: i32, pids: &[i32]) -> io::Result<Vec<(OwnedFd, OsStri
     for path in paths {
         let parts = path.parent().and_then(Path::to_str).zip(path.file_name());
         let (parent, name) = parts.ok_or(io::ErrorKind::InvalidFilename)?;
-        files.push((directory(init, parent)?, name.to_owned()));
+        files.push((open_dir_no_symlinks(init, parent)?, name.to_owned()));
     }
     Ok(files)
 }
@@ -175,7 +175,7 @@ fn current_path(bound: PathBuf, stat: &Stat, init: i32) -> Option<PathBuf> {
 
 /// Searches `parent` for a hard link to a socket's file.
 fn other_name(init: i32, parent: &Path, socket: &Stat) -> Option<PathBuf> {
-    let dir = directory(init, parent.to_str()?).ok()?;
+    let dir = open_dir_no_symlinks(init, parent.to_str()?).ok()?;
     let mut sockets =
         Dir::read_from(&dir).ok()?.flatten().filter(|entry| entry.file_type() == FileType::Socket);
     let link = sockets.find(|entry| {

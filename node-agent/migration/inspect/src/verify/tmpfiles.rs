@@ -23,7 +23,7 @@ use rustix::fs::{OFlags, SeekFrom, fcntl_getfl, fcntl_setfl, seek};
 use rustix::io::Errno;
 
 use super::Row;
-use super::container::{Container, Process, directory};
+use super::container::{Container, Process, open_dir_no_symlinks};
 use super::property::Property;
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
@@ -139,7 +139,8 @@ fn replace(holders: &[Holder]) -> io::Result<()> {
 /// Opens the directory in which a file was created or, if that is gone, the closest one above.
 fn nearest_directory(Holder { pid, fd }: Holder) -> io::Result<OwnedFd> {
     let path = fs::read_link(format!("/proc/{pid}/fd/{fd}"))?;
-    let found = path.ancestors().skip(1).find_map(|dir| directory(pid, dir.to_str()?).ok());
+    let found =
+        path.ancestors().skip(1).find_map(|dir| open_dir_no_symlinks(pid, dir.to_str()?).ok());
 
     found.ok_or_else(|| io::ErrorKind::NotFound.into())
 }

@@ -15,7 +15,7 @@ use rustix::fs::inotify::{self, WatchFlags};
 use rustix::io::ioctl_fionread;
 
 use super::Row;
-use super::container::{Container, directory};
+use super::container::{Container, open_dir_no_symlinks};
 use super::property::Property;
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
@@ -111,11 +111,11 @@ impl Watch {
     }
 
     fn move_to(self, inode: u64, queue: &OwnedFd, pid: i32) -> io::Result<()> {
-        let path = watches::path_of(&directory(pid, "/")?, inode).unwrap_or_default();
+        let path = watches::path_of(&open_dir_no_symlinks(pid, "/")?, inode).unwrap_or_default();
         let Some((parent, name)) = path.rsplit_once('/') else {
             return Err(io::Error::other(format!("failed to find the watched inode {inode}")));
         };
-        let parent = directory(pid, &format!("{parent}/"))?;
+        let parent = open_dir_no_symlinks(pid, &format!("{parent}/"))?;
 
         inotify::remove_watch(queue, self.number)?;
         set_next_watch(queue.as_fd(), self.number)?;

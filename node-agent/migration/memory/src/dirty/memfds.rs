@@ -59,6 +59,10 @@ struct Memfd {
     sums: FileChecksums,
 }
 
+/// How many numbers there are for memfds. The transfer identifies a memfd by a number in place of a
+/// PID, from [`FIRST_MEMFD_NUMBER`] on. A number is never reused, so they can run out.
+const MEMFD_NUMBER_COUNT: u32 = FIRST_MEMFD_NUMBER;
+
 /// An unnamed file of the task. Ordered by size.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct FoundFile {
@@ -90,10 +94,7 @@ impl Memfds {
             .collect();
 
         for memfd in newly_found {
-            // The transfer identifies a memfd by a number in place of a PID, so these numbers start
-            // above all PIDs. They are never reused, and can run out. Further memfds are then left
-            // to CRIU.
-            let has_free_number = self.numbers_used < FIRST_MEMFD_NUMBER;
+            let has_free_number = self.numbers_used < MEMFD_NUMBER_COUNT;
             // The task is running, so a path in `/proc` may have come to refer to a known memfd
             // since it was listed.
             if has_free_number && !self.is_known(memfd.origin.id()) {

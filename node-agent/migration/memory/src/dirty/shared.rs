@@ -47,6 +47,7 @@ impl SharedMemory {
         precopied_inodes: &[u64],
     ) {
         let mut previous_segments = std::mem::take(&mut self.segments);
+        // Go by container PID, so that a segment stays with the same process from scan to scan.
         let mut processes: Vec<&mut ProcessScan> = processes.iter_mut().collect();
         processes.sort_unstable_by_key(|scan| scan.process);
 
@@ -78,20 +79,20 @@ impl SharedMemory {
     }
 
     /// Compares shared memory with the checksums of what the target node has, and adds the present
-    /// and dirty pages to `processes`. Read errors are ignored unless `is_exact` (the container is
-    /// frozen).
+    /// and dirty pages to `processes`. Read errors are ignored unless the container is frozen.
     pub(super) fn compare(
         &mut self,
         processes: &mut [ProcessScan],
-        is_exact: bool,
+        is_frozen: bool,
     ) -> Result<(), ScanError> {
         for segment in self.segments.values_mut() {
-            let Some(found) = processes.iter_mut().find(|found| found.pid == segment.pid) else {
+            let Some(owner) = processes.iter_mut().find(|process| process.pid == segment.pid)
+            else {
                 continue;
             };
 
-            match segment.scan(found) {
-                Err(cause) if is_exact => {
+            match segment.scan(owner) {
+                Err(cause) if is_frozen => {
                     return Err(ScanError::Process { pid: segment.pid, cause });
                 }
                 // While the container runs, an error usually means that the process has exited. The

@@ -62,13 +62,14 @@ impl DirtyPageTracker {
     /// exit during the scan are omitted.
     pub fn scan(&mut self) -> Result<MemoryScan, ScanError> {
         let mut scan = self.scan_dirty_bits()?;
-        self.compare(&mut scan)?;
+        self.complete_scan(&mut scan)?;
         Ok(scan)
     }
 
     /// Runs the fast first phase of a dirty-page scan, which collects the kernel's dirty bits. Call
-    /// [`DirtyPageTracker::compare`] next, or the following scan reports the same pages again. If
-    /// the container was frozen, it must stay frozen until then, but CRIU may dump it meanwhile.
+    /// [`DirtyPageTracker::complete_scan`] next, or the following scan reports the same pages
+    /// again. If the container was frozen, it must stay frozen until then, but CRIU may dump it
+    /// meanwhile.
     ///
     /// # Errors
     /// Returns `List` if the freezer can't be read, and `Process` if a frozen process can't be
@@ -107,7 +108,7 @@ impl DirtyPageTracker {
         self.shared.assign_segments(&mut processes, &precopied_inodes);
 
         // Report the processes of earlier scans that this one lacks. They accumulate until
-        // `compare` completes a scan.
+        // `complete_scan` is called.
         let is_in_scan = |process: u32| processes.iter().any(|found| found.process == process);
         self.exited.extend(previous_processes);
         self.exited.retain(|process| !is_in_scan(*process));
@@ -121,7 +122,7 @@ impl DirtyPageTracker {
     ///
     /// # Errors
     /// Fails if the shared memory of a frozen container can't be read.
-    pub fn compare(&mut self, scan: &mut MemoryScan) -> Result<(), ScanError> {
+    pub fn complete_scan(&mut self, scan: &mut MemoryScan) -> Result<(), ScanError> {
         self.exited.clear();
         for found in &mut scan.processes {
             if let Some(tracked) = self.tracked.get_mut(&found.pid) {
@@ -171,7 +172,7 @@ impl DirtyPageTracker {
 
     /// Records that pages of process `pid` were sent to the migration's target node, so that later
     /// dirty-page scans can compare checksums against them.
-    pub fn record_sent(&mut self, pid: i32, batch: PageBatch<'_>) {
+    pub fn record_sent_checksums(&mut self, pid: i32, batch: PageBatch<'_>) {
         self.shared.record_sent(pid, batch);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
             tracked.record_sent(batch);
@@ -247,14 +248,14 @@ impl DirtyPageTracker {
         }
 
         // The targets of direct reads and the pages of private file mappings can change without
-        // being marked dirty. Add them to `unmarked`, the pages that `compare` must checksum.
+        // being marked dirty. Add them to `unmarked`, the pages that `complete_scan` must checksum.
         let direct_read_pages = tracked.recent.pages_to_recheck(started);
         tracked.unmarked = tracked.unmarked.union(&direct_read_pages).union(&tracked.files);
 
         // Also report the pages that an earlier, uncompleted scan found dirty, if they still exist.
         let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));
-        // The scan has cleared the kernel's dirty bits, so remember the pages until `compare`
-        // completes the scan.
+        // The scan has cleared the kernel's dirty bits, so remember the pages until `complete_scan`
+        // is called.
         tracked.pending_dirty = written.clone();
 
         // A direct read may still be writing to the pages that were just found dirty, so record

@@ -19,6 +19,15 @@ use super::{DirtyTracking, entries, maps};
 /// Maximum number of attempts to write-protect pages while the process's mappings are changing.
 const PROTECT_ATTEMPTS: u32 = 8;
 
+/// The outcome of registering a memory mapping with a userfaultfd.
+enum Registration {
+    Done,
+    /// A later scan may succeed. For example, the process has no userfaultfd, or has called `exec`.
+    FailedForNow,
+    /// The mapping can never be registered, so it is left to CRIU.
+    Unsupported,
+}
+
 /// The dirty-tracking state of one process.
 #[derive(Debug, Default)]
 pub(super) struct TrackedProcess {
@@ -84,15 +93,15 @@ impl TrackedProcess {
 
     /// Scans the process's memory and rearms dirty tracking. Returns `None` if the memory must be
     /// left to CRIU.
-    /// `fresh` means that no completed scan has reported the process yet.
+    /// `is_first_scan` means that no completed scan has reported the process yet.
     pub(super) fn scan(
         &mut self,
-        engine: DirtyTracking,
+        tracking: DirtyTracking,
         pid: i32,
-        fresh: bool,
+        is_first_scan: bool,
         frozen: bool,
     ) -> io::Result<Option<ScannedPages>> {
-        match engine {
+        match tracking {
             DirtyTracking::WriteProtect => {
                 // A frozen process can't run the syscall that creates a userfaultfd. Without one,
                 // all of its present pages count as dirty.
@@ -104,7 +113,7 @@ impl TrackedProcess {
                 }
                 self.scan_protected(pid).map(Some)
             }
-            DirtyTracking::SoftDirty if fresh => {
+            DirtyTracking::SoftDirty if is_first_scan => {
                 // In a process's first scan, all present pages count as dirty anyway. So the bits
                 // can be cleared before they are read, without stopping the process: any later
                 // write sets its bit again.
@@ -203,46 +212,46 @@ impl TrackedProcess {
             }
         }
 
-        // The mapping isn't tracked yet, so try to register it. If that can never work, `register`
-        // adds it to `unregistrable`, and it is left to CRIU.
-        let registered = self.register(span);
-        let mapping = Ranges::from_iter([span]);
-        let is_unregistrable = self.unregistrable.intersect(&mapping) == mapping;
-        if is_unregistrable {
-            return Ok(false);
-        }
+        // The mapping isn't tracked yet, so try to register it with the userfaultfd.
+        let is_registered = match self.register(span) {
+            Registration::Done => true,
+            Registration::FailedForNow => false,
+            Registration::Unsupported => return Ok(false),
+        };
 
         // Nothing is known about earlier writes, so all pages count as dirty. If the registration
         // has failed only for now, they stay unprotected, and the next scan tries again.
         let present = pagemap.scan_all_dirty(span, found)?;
-        if registered {
+        if is_registered {
             self.protect(&present);
         }
 
         Ok(true)
     }
 
-    /// Registers a new mapping with the userfaultfd. Returns false if that isn't possible, for
-    /// example without a userfaultfd or after an `exec`.
-    fn register(&mut self, span: Span) -> bool {
-        let Some(uffd) = &self.protection else { return false };
-        match protect::register(uffd.as_fd(), span) {
-            Ok(()) => {
+    /// Registers a new mapping with the userfaultfd.
+    fn register(&mut self, span: Span) -> Registration {
+        if let Some(uffd) = &self.protection {
+            let Err(cause) = protect::register(uffd.as_fd(), span) else {
                 self.unregistrable.remove(span);
-                true
+                return Registration::Done;
+            };
+            match cause.raw_os_error() {
+                // The mapping's type is unsupported, or it is registered with another userfaultfd.
+                Some(libc::EINVAL | libc::EBUSY) => self.unregistrable.insert(span),
+                // An exec that didn't change the process's `ProcessIdentity` has replaced the
+                // address space. Drop the userfaultfd, so that the next scan creates a new one.
+                Some(libc::ESRCH | libc::ENOMEM) => self.protection = None,
+                _ => {}
             }
-            Err(cause) => {
-                match cause.raw_os_error() {
-                    // The mapping's type is unsupported, or it is registered with another
-                    // userfaultfd.
-                    Some(libc::EINVAL | libc::EBUSY) => self.unregistrable.insert(span),
-                    // An exec that didn't change the process's `ProcessIdentity` has replaced the
-                    // address space. Drop the userfaultfd, so that the next scan creates a new one.
-                    Some(libc::ESRCH | libc::ENOMEM) => self.protection = None,
-                    _ => {}
-                }
-                false
-            }
+        }
+
+        // An earlier scan may have found the mapping unsupported, even if this one couldn't try.
+        let mapping = Ranges::from_iter([span]);
+        if self.unregistrable.intersect(&mapping) == mapping {
+            Registration::Unsupported
+        } else {
+            Registration::FailedForNow
         }
     }
 

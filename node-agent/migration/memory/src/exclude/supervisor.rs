@@ -59,7 +59,8 @@ pub fn exclude_memory(
         if let Ok(listener) = filter::install_at(&mut gate, session, criu.process.as_fd()) {
             active_flag.store(true, Ordering::Relaxed);
             let segments = excluded_segments(&excluded);
-            Supervisor { criu, listener, excluded, segments, pagemap: Cell::default() }.run();
+            Supervisor { criu, listener, excluded, segments, cached_pagemap: Cell::default() }
+                .run();
         }
     };
 
@@ -85,7 +86,7 @@ struct Supervisor {
     /// IDs of the shared memory segments that are excluded from CRIU's dump.
     segments: BTreeSet<u64>,
     /// The pagemap of the last query. CRIU makes one query for each mapping.
-    pagemap: Cell<Option<Pagemap>>,
+    cached_pagemap: Cell<Option<Pagemap>>,
 }
 
 /// A `/proc/PID/pagemap` file that CRIU has open.
@@ -163,7 +164,7 @@ impl Supervisor {
             Some(excluded) => self.handle_read(call, &pagemap.file, excluded),
             None => Ok(SyscallReply::Continue),
         };
-        self.pagemap.set(Some(pagemap));
+        self.cached_pagemap.set(Some(pagemap));
 
         reply
     }
@@ -171,7 +172,7 @@ impl Supervisor {
     /// Handles CRIU opening the `smaps` of a process whose memory is excluded from the dump:
     /// substitutes a file without the statistics that make the kernel walk every page.
     fn handle_open(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
-        self.pagemap.set(None);
+        self.cached_pagemap.set(None);
         let [dir, path, ..] = call.arguments;
         let mut name = [0; filter::SMAPS_NAME.len()];
         self.criu.memory.read_exact_at(&mut name, path)?;
@@ -221,7 +222,7 @@ impl Supervisor {
         // A scan can reuse the cached pagemap: CRIU scans nothing but pagemaps, and can't have
         // opened another under this number without an `openat`, which clears the cache.
         let is_scan = i64::from(call.number) == libc::SYS_ioctl;
-        if let Some(known) = self.pagemap.take().filter(|known| is_scan && known.fd == fd) {
+        if let Some(known) = self.cached_pagemap.take().filter(|known| is_scan && known.fd == fd) {
             return Ok(Some(known));
         }
 

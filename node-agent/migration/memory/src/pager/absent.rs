@@ -128,7 +128,7 @@ impl AbsentPages {
 
     /// Records the arrival of a process's pages from the source node. Returns those that were still
     /// missing, with their offsets in the page store file.
-    pub(super) fn arrived(&mut self, process: u32, pages: Span) -> Vec<Extent> {
+    pub(super) fn mark_arrived(&mut self, process: u32, pages: Span) -> Vec<Extent> {
         let Some(lists) = self.processes.get_mut(&process) else { return Vec::new() };
         let arrived = lists.by_address.remove(pages);
         for extent in &arrived {
@@ -203,7 +203,7 @@ mod tests {
                 "requested twice: {want:?}"
             );
             fetched.insert(want.pages);
-            absent.arrived(1, want.pages);
+            absent.mark_arrived(1, want.pages);
         }
 
         assert_eq!(fetched, [span(1020, 60)].into_iter().collect());
@@ -226,9 +226,9 @@ mod tests {
         );
         absent.forget_requests();
         assert_eq!(absent.request_urgent(extent(1016, 16, 16)), wants);
-        assert_eq!(absent.arrived(1, span(1030, 4)), [extent(1030, 4, 30)]);
-        assert_eq!(absent.arrived(1, span(1030, 4)), [], "duplicate pages must be ignored");
+        assert_eq!(absent.mark_arrived(1, span(1030, 4)), [extent(1030, 4, 30)]);
+        assert_eq!(absent.mark_arrived(1, span(1030, 4)), [], "duplicate pages must be ignored");
 
-        assert_eq!(absent.arrived(2, span(1030, 4)), []);
+        assert_eq!(absent.mark_arrived(2, span(1030, 4)), []);
     }
 }

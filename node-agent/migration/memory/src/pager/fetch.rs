@@ -155,13 +155,14 @@ impl<'a> Fetcher<'a> {
             PageResponse::Lost { reason } => return Err(ServeError::Lost(reason.to_owned())),
         };
 
-        for extent in self.absent.arrived(process, pages) {
+        for extent in self.absent.mark_arrived(process, pages) {
             let from = size(extent.span.start - pages.start);
-            let stored = match bytes.get(from..from + size(extent.span.bytes())) {
+            let length = size(extent.span.bytes());
+            let stored = match bytes.get(from..from + length) {
                 Some(part) => store.write(extent.offset, part),
                 // A `Zero` response has no bytes. Zero the slot, because it may have held another
                 // page.
-                None => store.discard(extent.offset, size(extent.span.bytes())),
+                None => store.discard(extent.offset, length),
             };
             stored.map_err(ServeError::Store)?;
         }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use copy::{FillOutcome, classify, fill_error};
+use copy::{FillOutcome, fill_error, outcome_of_errno};
 use dray_linux::process::has_exited;
 use dray_process::ranges::Span;
 use dray_process::sys::uffd::Uffd;
@@ -65,6 +65,17 @@ pub(super) struct PagerStats {
     pub(super) faults: u64,
 }
 
+/// The result of one attempt to handle a page fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FaultOutcome {
+    /// The faulting thread has been woken, or its process is gone.
+    Resolved,
+    /// The page is still on the source node, and has been requested.
+    AwaitsPage,
+    /// The page can't be filled right now.
+    FailedTemporarily,
+}
+
 /// The address space of a restored process, while its pages are being filled through userfaultfd.
 struct Client {
     uffd: Uffd,
@@ -79,7 +90,7 @@ struct Client {
     /// fill, was last reset.
     is_cursor_stale: bool,
     /// Whether another process needs the same pages from the page store because of a `fork`.
-    shares_store: bool,
+    shares_stored_pages: bool,
     /// Whether the process is blocked in `fork`, because no file descriptor is free for the child's
     /// userfaultfd.
     is_blocked_in_fork: bool,
@@ -94,7 +105,7 @@ impl Client {
             faults: BTreeSet::new(),
             cursor: 0,
             is_cursor_stale: false,
-            shares_store: false,
+            shares_stored_pages: false,
             is_blocked_in_fork: false,
             gone: false,
         }
@@ -200,24 +211,28 @@ impl<'a> FaultServer<'a> {
 
     /// Handles all pending page faults. Returns whether all were resolved.
     fn handle_faults(&mut self) -> Result<bool, ServeError> {
-        let mut all = true;
+        let mut resolved_all = true;
         for at in 0..self.clients.len() {
             for address in std::mem::take(&mut self.clients[at].faults) {
-                if self.handle_fault(at, address)? {
+                let outcome = self.handle_fault(at, address)?;
+                if outcome == FaultOutcome::FailedTemporarily {
+                    self.needs_retry = true;
+                }
+
+                if outcome == FaultOutcome::Resolved {
                     self.stats.faults += 1;
                 } else {
                     self.clients[at].faults.insert(address);
-                    all = false;
+                    resolved_all = false;
                 }
             }
         }
 
-        Ok(all)
+        Ok(resolved_all)
     }
 
-    /// Handles one page fault in the address space `self.clients[at]`. Returns false if it must be
-    /// retried.
-    fn handle_fault(&mut self, at: usize, address: u64) -> Result<bool, ServeError> {
+    /// Handles one page fault in the address space `self.clients[at]`.
+    fn handle_fault(&mut self, at: usize, address: u64) -> Result<FaultOutcome, ServeError> {
         let client = &self.clients[at];
         let page = Span::page(address);
         let outcome = match client.space.fault_action(address) {
@@ -228,7 +243,7 @@ impl<'a> FaultServer<'a> {
                 let has_page = |part: &Extent| !part.within(page).span.is_empty();
                 let Some(part) = arrived.into_iter().find(has_page) else {
                     self.fetcher.request_urgent(extent);
-                    return Ok(false);
+                    return Ok(FaultOutcome::AwaitsPage);
                 };
 
                 match self.copy(at, part)? {
@@ -239,7 +254,7 @@ impl<'a> FaultServer<'a> {
             }
             FaultAction::Zero => match client.uffd.zero(address) {
                 Ok(()) => FillOutcome::Filled,
-                Err(error) => classify(error.cause),
+                Err(error) => outcome_of_errno(error.cause),
             },
             FaultAction::Later => FillOutcome::Retry,
         };
@@ -249,16 +264,13 @@ impl<'a> FaultServer<'a> {
                 // The page may have been present already, or be unmapped. Wake the thread so that
                 // it retries the access.
                 let _gone = self.clients[at].uffd.wake(page);
-                Ok(true)
+                Ok(FaultOutcome::Resolved)
             }
             FillOutcome::ProcessGone => {
                 self.clients[at].gone = true;
-                Ok(true)
+                Ok(FaultOutcome::Resolved)
             }
-            FillOutcome::Retry | FillOutcome::OutOfMemory => {
-                self.needs_retry = true;
-                Ok(false)
-            }
+            FillOutcome::Retry | FillOutcome::OutOfMemory => Ok(FaultOutcome::FailedTemporarily),
             FillOutcome::Unexpected => Err(fill_error(address, Errno::INVAL)),
         }
     }

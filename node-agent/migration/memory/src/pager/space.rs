@@ -27,7 +27,7 @@ pub(super) const FAULT_WINDOW_BYTES: u64 = 64 << 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MappingChange {
     /// The pages were discarded, and now read as zeros.
-    Removed(Span),
+    Discarded(Span),
     /// The range was unmapped.
     Unmapped(Span),
     /// The range was moved by `mremap`. An unmap event for the old range follows, unless the
@@ -57,7 +57,7 @@ pub(super) struct AddressSpace {
     registered: Ranges,
     /// Address ranges that are registered with the userfaultfd, but whose memory was moved
     /// elsewhere by `mremap`.
-    vacated: Ranges,
+    vacated_by_remap: Ranges,
     deferred: Vec<DeferredRemap>,
 }
 
@@ -127,7 +127,7 @@ impl AddressSpace {
     /// Applies a userfaultfd event to the set of missing pages.
     pub(super) fn apply(&mut self, change: MappingChange) {
         match change {
-            MappingChange::Removed(span) => {
+            MappingChange::Discarded(span) => {
                 self.missing.remove(span);
                 // Discarded pages must read as zeros, so a deferred remap must not bring them back.
                 for remap in self.deferred.iter_mut() {
@@ -139,7 +139,7 @@ impl AddressSpace {
                 // destination, and it then refers to the memory that was there before them.
                 self.missing.remove(span);
                 self.registered.remove(span);
-                self.vacated.remove(span);
+                self.vacated_by_remap.remove(span);
             }
             MappingChange::Moved { from, to } => {
                 let at_destination = |span: Span| Span {
@@ -162,10 +162,10 @@ impl AddressSpace {
     /// earlier `mremap` already vacated that range, takes the pages of the deferred `mremap` events
     /// that move into it instead.
     fn take_missing(&mut self, from: Span) -> Vec<Extent> {
-        if self.vacated.within(from).next().is_some() {
+        if self.vacated_by_remap.within(from).next().is_some() {
             return self.deferred.iter_mut().flat_map(|remap| remap.missing.remove(from)).collect();
         }
-        self.vacated.insert(from);
+        self.vacated_by_remap.insert(from);
         self.missing.remove(from)
     }
 
@@ -233,8 +233,8 @@ mod tests {
         check(&[], 0, FaultAction::Copy(extent(0, 16, 100)));
         check(&[], 20, FaultAction::Copy(extent(16, 16, 116)));
         check(&[], 64, FaultAction::Zero);
-        check(&[MappingChange::Removed(span(18, 1))], 17, FaultAction::Copy(extent(16, 2, 116)));
-        check(&[MappingChange::Removed(span(18, 1))], 18, FaultAction::Zero);
+        check(&[MappingChange::Discarded(span(18, 1))], 17, FaultAction::Copy(extent(16, 2, 116)));
+        check(&[MappingChange::Discarded(span(18, 1))], 18, FaultAction::Zero);
         check(&[MappingChange::Unmapped(span(0, 20))], 20, FaultAction::Copy(extent(20, 12, 120)));
         check(&[moved(0, 8, 200)], 201, FaultAction::Copy(extent(200, 8, 100)));
         check(&[moved(0, 8, 200)], 1, FaultAction::Zero);
@@ -263,7 +263,7 @@ mod tests {
         check(&[onward.as_slice(), &[unmapped, unmapped]].concat(), 33, FaultAction::Zero);
 
         check(
-            &[moved(0, 8, 32), MappingChange::Removed(span(33, 1)), unmapped],
+            &[moved(0, 8, 32), MappingChange::Discarded(span(33, 1)), unmapped],
             33,
             FaultAction::Zero,
         );
@@ -293,7 +293,7 @@ mod tests {
     fn perform(model: &mut Model, change: MappingChange) {
         let pages = |span: Span| span.start / PAGE_BYTES..span.end / PAGE_BYTES;
         match change {
-            MappingChange::Removed(span) => {
+            MappingChange::Discarded(span) => {
                 model.range_mut(pages(span)).for_each(|(_, page)| *page = None)
             }
             MappingChange::Unmapped(span) => model.retain(|page, _| !pages(span).contains(page)),
@@ -320,7 +320,7 @@ mod tests {
             for (number, (kind, start, pages)) in (1_u64..).zip(steps) {
                 let part = span(start, pages);
                 let change = match kind {
-                    0 => MappingChange::Removed(part),
+                    0 => MappingChange::Discarded(part),
                     1 => MappingChange::Unmapped(part),
                     2 => MappingChange::Moved { from: part, to: number * 1000 * PAGE_BYTES },
                     _ => {

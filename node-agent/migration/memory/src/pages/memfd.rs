@@ -64,9 +64,28 @@ struct Allocator {
     requests: UnixStream,
 }
 
+impl Allocator {
+    /// Has the child process allocate `pages` of the file, and waits until it is done.
+    fn allocate(&mut self, pages: Span) -> io::Result<()> {
+        // The child answers with one byte. If it can't allocate, it exits or is killed.
+        let requests = &mut self.requests;
+        let request = [pages.start, pages.bytes()].map(u64::to_ne_bytes);
+        requests
+            .write_all(request.as_flattened())
+            .and_then(|()| requests.read_exact(&mut [0]))
+            .map_err(|_| {
+                io::Error::new(
+                    io::ErrorKind::OutOfMemory,
+                    "shared memory or a deleted file doesn't fit into the container's memory \
+                     limit, the free huge pages or the disk",
+                )
+            })
+    }
+}
+
 impl MemfdOrigin {
-    /// What each [`Self::stand_in`] starts with.
-    pub const STAND_IN_PREFIX: &str = ".dray-deleted-";
+    /// What each [`Self::temporary_name`] starts with.
+    pub const TEMPORARY_NAME_PREFIX: &str = ".dray-deleted-";
 
     pub(crate) fn id(&self) -> [u64; 2] {
         [self.device, self.inode]
@@ -81,9 +100,9 @@ impl MemfdOrigin {
     }
 
     /// The name that a deleted file has in the root of its mount, from the end of the transfer
-    /// until CRIU has opened it.
-    pub fn stand_in(&self) -> String {
-        format!("{}{:x}-{:x}", Self::STAND_IN_PREFIX, self.device, self.inode)
+    /// until the restore hands the file to CRIU.
+    pub fn temporary_name(&self) -> String {
+        format!("{}{:x}-{:x}", Self::TEMPORARY_NAME_PREFIX, self.device, self.inode)
     }
 }
 
@@ -94,7 +113,13 @@ impl ReceivedMemfd {
     /// Returns the errors of linkat(2): `EEXIST` if the name is taken, or `EXDEV` if `dir` is on
     /// another mount.
     pub fn link(&self, dir: &Path) -> io::Result<()> {
-        Ok(linkat(&self.file, "", CWD, dir.join(self.origin.stand_in()), AtFlags::EMPTY_PATH)?)
+        Ok(linkat(
+            &self.file,
+            "",
+            CWD,
+            dir.join(self.origin.temporary_name()),
+            AtFlags::EMPTY_PATH,
+        )?)
     }
 }
 
@@ -129,19 +154,7 @@ impl IncomingMemfd {
     pub(super) fn write(&mut self, pages: Span, bytes: &[u8]) -> io::Result<()> {
         let already_allocated: Ranges = self.allocated.within(pages).collect();
         for new in Ranges::from_iter([pages]).subtract(&already_allocated).iter() {
-            // The allocator answers with one byte. If it can't allocate, it exits or is killed.
-            let requests = &mut self.allocator.requests;
-            let request = [new.start, new.bytes()].map(u64::to_ne_bytes);
-            requests
-                .write_all(request.as_flattened())
-                .and_then(|()| requests.read_exact(&mut [0]))
-                .map_err(|_| {
-                    io::Error::new(
-                        io::ErrorKind::OutOfMemory,
-                        "shared memory or a deleted file doesn't fit into the container's memory \
-                         limit, the free huge pages or the disk",
-                    )
-                })?;
+            self.allocator.allocate(new)?;
         }
 
         self.allocated.insert(pages);

@@ -92,7 +92,7 @@ impl InetSocket {
 
         require(role.can_restore_error(pending_error), Unsupported::SocketFeature("sk_err"))?;
         let has_chosen_buffers = socket.has_chosen_buffers()?;
-        role.check_nothing_left_behind(socket, &fd)?;
+        role.check_queues_and_shutdown_restorable(socket, &fd)?;
 
         // Record the buffer sizes only if those of a new socket won't do: the task has set its own,
         // or the connection's queued data or receive window might not fit.
@@ -234,7 +234,7 @@ impl Role {
 
     /// Fails for what only an open connection is restored with: unread TCP data, or a partial
     /// shutdown. Also fails if clients wait for accept(2).
-    fn check_nothing_left_behind(&self, socket: &RawSocket, fd: &OwnedFd) -> Result<()> {
+    fn check_queues_and_shutdown_restorable(&self, socket: &RawSocket, fd: &OwnedFd) -> Result<()> {
         match self {
             Self::Connection(_) => Ok(()),
             Self::Finished { .. } => {
@@ -281,7 +281,7 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     // TCP authentication keys. A kernel that is built without MD5 signatures or TCP-AO lacks that
     // member, so check only those that exist.
     let key_members: Vec<_> =
-        ["md5sig_info", "ao_info"].into_iter().filter(|member| tcp.has(member)).collect();
+        ["md5sig_info", "ao_info"].into_iter().filter(|member| tcp.has_member(member)).collect();
     require_unset(&tcp, &key_members)?;
 
     // An upper layer protocol such as kTLS, and urgent data.

@@ -102,7 +102,8 @@ fn watched_inode(mark: &KernelStruct) -> io::Result<KernelStruct> {
     }
 }
 
-/// Finds an inode's path in the container. `mounts` are the container's mount points.
+/// Finds an inode's path in the container. `mounts` are the container's mount points. Skips the
+/// paths that the target would refuse to open, such as those in `/proc`.
 fn find_path(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf> {
     let inode_number: u64 = inode.get("i_ino")?;
     let device = stat_device(inode.follow("i_sb", "super_block")?.get("s_dev")?);

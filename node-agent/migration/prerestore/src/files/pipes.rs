@@ -71,10 +71,10 @@ impl Pipe {
                 Ends { reader: end, writer: end }
             }
             None => {
-                // The kernel picks the lowest free descriptors, which `next_fd` predicts. So the
-                // array that pipe2(2) fills is never read.
-                let reader = tables.next_fd();
-                let writer = tables.next_fd();
+                // The kernel picks the lowest free descriptors, which `reserve_next_fd` predicts.
+                // So the array that pipe2(2) fills is never read.
+                let reader = tables.reserve_next_fd();
+                let writer = tables.reserve_next_fd();
                 call!(tables.script, pipe2([0_u32; 2], libc::O_NONBLOCK));
                 Ends { reader: tables.park(reader), writer: tables.park(writer) }
             }

@@ -132,7 +132,7 @@ impl RawFile<'_> {
         }
 
         // All other files must have a path by which the copy can open them.
-        let file = linked.named()?;
+        let file = linked.require_named()?;
         // Refuse a directory that is partly read, because its position may refer to another entry
         // on the target.
         let is_being_listed = file_type == libc::S_IFDIR && self.file.is_set("f_pos")?;
@@ -201,7 +201,7 @@ impl RawFile<'_> {
         };
 
         let file =
-            OpenFile { flags: self.flags()?, position, recipient: self.recipient()?, object };
+            OpenFile { flags: self.flags()?, position, recipient: self.sigio_recipient()?, object };
         self.survey.resolver.budget.charge((&file, &pipe))?;
 
         Ok(Found { file, pipe, may_be_locked: self.inode.is_set("i_flctx")? })
@@ -236,7 +236,7 @@ impl RawFile<'_> {
 
     /// Returns who gets the file's `SIGIO`, or `None` if the task has set neither an owner nor a
     /// signal.
-    fn recipient(&self) -> Result<Option<SignalRecipient>> {
+    fn sigio_recipient(&self) -> Result<Option<SignalRecipient>> {
         // Since Linux 6.12, `f_owner` is a pointer that stays null until it is needed. Reading
         // `f_owner.pid` fails on those kernels, so check the pointer instead.
         let is_used = match self.file.is_set("f_owner.pid") {

@@ -76,7 +76,7 @@ impl<'a> Survey<'a> {
             loopback,
         };
         for process in container.0.values() {
-            survey.add(process)?;
+            survey.add_file_table(process)?;
         }
 
         Ok(survey)
@@ -94,7 +94,7 @@ impl<'a> Survey<'a> {
     /// Reads a process's descriptor table from kernel memory, and gives each open file an ID.
     /// Descriptors that share a `struct file`, through dup(2) or fork(2), get the same ID. The
     /// first such descriptor is the file's *home*, through which the file is inspected later.
-    fn add(&mut self, process: &'a Process) -> Result<()> {
+    fn add_file_table(&mut self, process: &'a Process) -> Result<()> {
         // Bounds the copy of a descriptor table to 32 MiB, at eight bytes per entry.
         const TABLE_SIZE_MAX: usize = 1 << 22;
 

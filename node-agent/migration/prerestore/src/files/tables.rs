@@ -90,7 +90,7 @@ impl<'a> Tables<'a> {
         !self.processes[&self.homes[file].process].missing.contains_key(&file)
     }
 
-    pub(super) fn lowest_free(&mut self) -> i32 {
+    pub(super) fn lowest_free_fd(&mut self) -> i32 {
         let table = self.table();
         while table.open.contains(&table.first_free) {
             table.first_free += 1;
@@ -98,9 +98,9 @@ impl<'a> Tables<'a> {
         table.first_free
     }
 
-    /// Returns the descriptor that the next call creates.
-    pub(super) fn next_fd(&mut self) -> i32 {
-        let fd = self.lowest_free();
+    /// Returns the descriptor that the next system call creates, and marks it as open.
+    pub(super) fn reserve_next_fd(&mut self) -> i32 {
+        let fd = self.lowest_free_fd();
         self.table().open.insert(fd);
         fd
     }
@@ -109,13 +109,13 @@ impl<'a> Tables<'a> {
         &mut self,
         create: impl FnOnce(i32, &mut Script) -> Result<()>,
     ) -> Result<i32> {
-        let fd = self.next_fd();
+        let fd = self.reserve_next_fd();
         create(fd, self.script).map(|()| fd)
     }
 
     /// Returns a new descriptor for a new description of the same file.
     pub(super) fn reopen(&mut self, from: Place, flags: i32) -> i32 {
-        let fd = self.next_fd();
+        let fd = self.reserve_next_fd();
         // `O_TMPFILE` includes `O_DIRECTORY`.
         self.script
             .reopen(from.process, from.fd, flags & !(libc::O_NOFOLLOW | libc::O_DIRECTORY))
@@ -126,7 +126,7 @@ impl<'a> Tables<'a> {
     /// Returns a new descriptor for the same description.
     pub(super) fn duplicate(&mut self, from: Place) -> i32 {
         let pidfd = self.pidfd(from.process);
-        let fd = self.next_fd();
+        let fd = self.reserve_next_fd();
         call!(self.script, pidfd_getfd(pidfd, from.fd, 0)).returning(fd);
         fd
     }
@@ -199,7 +199,7 @@ impl<'a> Tables<'a> {
             for fd in &table.open - &table.wanted {
                 self.close(fd);
             }
-            self.script.push(Step::InBackground);
+            self.script.push(Step::RunPrecedingInBackground);
         }
 
         self.script.push(Step::Barrier);
@@ -210,7 +210,7 @@ impl<'a> Tables<'a> {
             return parked;
         }
 
-        let new = self.next_fd();
+        let new = self.reserve_next_fd();
         call!(self.script, pidfd_open(process, 0)).returning(new);
         let parked = self.park(new).fd;
         self.table().pidfds.insert(process, parked);

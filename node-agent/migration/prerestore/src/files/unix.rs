@@ -129,7 +129,7 @@ impl UnixSocket {
         // A pending error, descriptors in flight and out-of-band data can't be restored.
         require_unset(&socket.sock, &["sk_err"])?;
         require_unset(&unix, &["scm_stat.nr_fds"])?;
-        if unix.has("oob_skb") {
+        if unix.has_member("oob_skb") {
             require_unset(&unix, &["oob_skb"])?;
         }
 
@@ -229,7 +229,7 @@ impl UnixSocket {
     }
 
     fn open(&self, tables: &mut Tables<'_>) -> Place {
-        let fd = tables.next_fd();
+        let fd = tables.reserve_next_fd();
         call!(tables.script, socket(libc::AF_UNIX, self.kind | libc::SOCK_NONBLOCK, 0))
             .returning(fd);
         tables.park(fd)
@@ -365,7 +365,7 @@ impl<'a> End<'a> {
 
     fn create_pair(self, tables: &mut Tables<'_>) -> [Place; 2] {
         tables.script.switch_to(self.link.maker.process);
-        let fds = [tables.next_fd(), tables.next_fd()];
+        let fds = [tables.reserve_next_fd(), tables.reserve_next_fd()];
 
         self.link.maker.identity.assume(tables.script);
         call!(tables.script, socketpair(libc::AF_UNIX, self.socket.kind, 0, [0_u32; 2]));
@@ -401,8 +401,9 @@ impl Actor {
         if is_answered_by_bpf {
             let mut stored = [[0; 4]; 3];
             sys::get(fd.as_fd(), PEER_CREDENTIALS, stored.as_flattened_mut())?;
-            let [id, user, group] = stored.map(u32::from_ne_bytes);
-            let process = raw.survey.container.0.get(&id).ok_or(Unsupported::UnixConnection)?.id;
+            let [container_pid, user, group] = stored.map(u32::from_ne_bytes);
+            let process = raw.survey.container.by_container_pid(container_pid);
+            let process = process.ok_or(Unsupported::UnixConnection)?.id;
             return Ok(Self { process, identity: Identity::new(user, group) });
         }
 
@@ -431,7 +432,7 @@ fn server_address(server: FileId, files: &[OpenFile]) -> Result<&[u8]> {
 
 fn accept(listener: FileId, tables: &mut Tables<'_>) -> Place {
     let listener = tables.switch_to_home(listener);
-    let fd = tables.next_fd();
+    let fd = tables.reserve_next_fd();
     call!(tables.script, accept4(listener, 0, 0, 0)).returning(fd);
     tables.park(fd)
 }

@@ -23,46 +23,61 @@ const ADMIN_CAPABILITIES: u64 = 1 << 12 | 1 << 21;
 /// has a `read` that fails on what it doesn't support. This function calls those that don't disturb
 /// the container, only for their errors, and discards what they read.
 pub(super) fn check_supported(container: &Container, spec: &Arc<SourceSpec>) -> Result<()> {
-    let sandbox = &spec.sandbox;
-    // rseq(2) registrations aren't restored, so the container must have a seccomp filter that
-    // denies that call. It must also lack the capabilities to change what the target sets up by
-    // itself.
-    let is_confined = !sandbox.filters.is_empty()
-        && !sandbox.allows_rseq
-        && sandbox.capabilities & ADMIN_CAPABILITIES == 0;
-    require(is_confined, Unsupported::Sandbox)?;
+    check_confinement(spec)?;
 
     let resolver = Resolver::new(spec);
     for process in container.0.values() {
-        // Besides init, only an `exec` command has its parent outside the container (`parent` is
-        // 0). Such a command ends before the freeze, so fail with `Unsettled`, which the caller
-        // treats as inconclusive rather than as unsupported.
-        require(process.parent != 0 || process.id == INIT, Unsupported::Unsettled)?;
-        let mappings = Listing::read(process.pid, &resolver)?.complete()?;
-        for ring in mappings.aio_rings {
-            AioContext::read(process, ring)?;
-        }
-        Filters::read(process, &resolver)?;
-        Settings::read(process, &resolver)?;
-        ThreadState::read(&process.threads[0], process, spec)?;
+        check_process(process, spec, &resolver)?;
     }
 
     // Check that forks can recreate the sessions and process groups. Zombies are left out until the
     // freeze: they are short-lived, and in a running container each child that is newer than the
     // list of processes would look like one.
     process_groups(container, &[])?;
-    system_v::Unclaimed::read(container.init()?)?;
+    system_v::UnclaimedSegments::read(container.init()?)?;
     Namespaces::read(container.init()?, &spec.container.mounts)?;
 
-    // Files without a name (memfds and deleted files) must be small, except for mapped memfds,
-    // which are pre-copied. The resolver collects the unnamed files that it meets. So far it has
-    // seen only mappings, and `files::check` adds the open files.
+    check_files(container, spec, &resolver)
+}
+
+/// Fails unless the container is denied rseq(2), whose registrations aren't restored, and lacks the
+/// capabilities to change what the target sets up by itself.
+fn check_confinement(spec: &SourceSpec) -> Result<()> {
+    let sandbox = &spec.sandbox;
+    let denies_rseq = !sandbox.filters.is_empty() && !sandbox.allows_rseq;
+    let is_admin = sandbox.capabilities & ADMIN_CAPABILITIES != 0;
+    require(denies_rseq && !is_admin, Unsupported::Sandbox)
+}
+
+/// Checks a process's mappings, AIO contexts, seccomp filters, settings and first thread.
+fn check_process(process: &Process, spec: &Arc<SourceSpec>, resolver: &Resolver) -> Result<()> {
+    // Besides init, only an `exec` command has its parent outside the container (`parent` is 0).
+    // Such a command ends before the freeze, so fail with `Unsettled`, which means inconclusive
+    // rather than unsupported.
+    require(process.parent != 0 || process.id == INIT, Unsupported::Unsettled)?;
+
+    let mappings = Listing::read(process.pid, resolver)?.require_none_left_out()?;
+    for ring in mappings.aio_rings {
+        AioContext::read(process, ring)?;
+    }
+    Filters::read(process, resolver)?;
+    Settings::read(process, resolver)?;
+    ThreadState::read(&process.threads[0], process, spec)?;
+    Ok(())
+}
+
+/// Checks the open files, and that files without a name (memfds and deleted files) are small. A
+/// mapped memfd may be large, because it is pre-copied.
+///
+/// `resolver` collects the unnamed files that it meets, and must have seen only mappings so far.
+fn check_files(container: &Container, spec: &Arc<SourceSpec>, resolver: &Resolver) -> Result<()> {
     let mapped_files = resolver.unnamed_files();
-    files::check(container, &resolver)?;
+    files::check(container, resolver)?;
+
     for (inode, file) in resolver.unnamed_files() {
         let is_mapped_memfd = file.directory.is_none() && mapped_files.contains_key(&inode);
         if !is_mapped_memfd {
-            unnamed::check(&file, spec)?;
+            unnamed::check_recreatable(&file, spec)?;
         }
     }
     Ok(())

@@ -34,7 +34,7 @@ use crate::{Id, files, system_v};
 /// Reads the frozen containers of a task, which share their network and their IPC objects.
 pub(super) struct Describer {
     loopback: files::Loopback,
-    segments: system_v::Unclaimed,
+    segments: system_v::UnclaimedSegments,
     replaces_vdso: bool,
 }
 
@@ -42,7 +42,7 @@ impl Describer {
     pub(super) fn new(main: &Container, replaces_vdso: bool) -> Result<Self> {
         Ok(Self {
             loopback: files::Loopback::new(),
-            segments: system_v::Unclaimed::read(main.init()?)?,
+            segments: system_v::UnclaimedSegments::read(main.init()?)?,
             replaces_vdso,
         })
     }
@@ -74,9 +74,9 @@ impl Describer {
         let mut state = State {
             processes,
             clocks: Clocks::of(init.pid)?,
-            anonymous_bytes: shareable_bytes(container, spec)?,
+            anonymous_bytes: anonymous_bytes_if_multiprocess(container, spec)?,
             namespaces: Namespaces::read(init, &spec.container.mounts)?,
-            segments: self.segments.claim(&late_mappings, spec)?,
+            segments: self.segments.take_attached(&late_mappings, spec)?,
             groups: process_groups(container, &zombies)?,
             zombies: zombies
                 .iter()
@@ -154,7 +154,10 @@ impl Describer {
 
 /// Returns the size of the container's anonymous memory, if it has several processes. Only those
 /// can share pages that their copies don't.
-fn shareable_bytes(container: &Container, spec: &SourceSpec) -> Result<Option<u64>> {
+fn anonymous_bytes_if_multiprocess(
+    container: &Container,
+    spec: &SourceSpec,
+) -> Result<Option<u64>> {
     if container.0.len() == 1 {
         return Ok(None);
     }

@@ -111,10 +111,8 @@ impl Follower {
         }
 
         self.add_zombie_leaders(&container);
-        // The resolver has collected the shared memory files that the scans came across. Find
-        // their changed pages.
-        self.shared.update_files(&resolver);
-        self.shared.compare_running(&self.originals);
+        self.shared.track_files_seen_by(&resolver);
+        self.shared.find_changed_pages(&self.originals);
 
         let private_bytes =
             self.originals.iter().map(|(id, original)| original.unsent_bytes(self.mirrors.get(id)));
@@ -142,7 +140,7 @@ impl Follower {
             listings.push(listing.map(|listing| (id, listing)));
         }
         self.add_zombie_leaders(&container);
-        self.shared.update_files(&resolver);
+        self.shared.track_files_seen_by(&resolver);
 
         Ok(ContainerScan {
             container,
@@ -183,7 +181,10 @@ impl Follower {
     /// Brings the copy's processes and their private memory up to the last scan, as far as the sink
     /// allows. Also creates and removes shared memory, but doesn't send its pages.
     fn send_processes(&mut self, sink: &mut dyn Sink) -> Result<()> {
-        let parents_first = self.send_exits(sink)?;
+        let parents_first = tree::creation_order(
+            &self.originals.iter().map(|(id, original)| (*id, &original.layout.node)).collect(),
+        );
+        self.send_exits(&parents_first, sink)?;
         self.shared.send_layouts(sink)?;
 
         // A parent gets its pages first, so that a new child shares those that they have in common.
@@ -217,15 +218,12 @@ impl Follower {
     }
 
     /// Ends the processes and threads of the copy that the original no longer has in the same place
-    /// in its tree. Returns the processes that the copy should have, parents first.
-    fn send_exits(&mut self, sink: &mut dyn Sink) -> Result<Vec<Id>> {
-        let order = tree::creation_order(
-            &self.originals.iter().map(|(id, original)| (*id, &original.layout.node)).collect(),
-        );
+    /// in its tree. `order` lists the processes that the copy should have, parents first.
+    fn send_exits(&mut self, order: &[Id], sink: &mut dyn Sink) -> Result<()> {
         // The order starts at init, so it is empty only if the scan has missed init. Such a scan
         // says nothing about which processes have exited, so end none.
         if order.is_empty() {
-            return Ok(order);
+            return Ok(());
         }
 
         let copy_tree = tree_of(&self.mirrors);
@@ -244,7 +242,7 @@ impl Follower {
         if !exits.is_empty() {
             sink.update(&Update::Exits(exits))?;
         }
-        Ok(order)
+        Ok(())
     }
 
     /// Returns at most one process per address space, because a scan of one would reset the dirty
@@ -273,7 +271,7 @@ impl Follower {
         }
     }
 
-    /// Pairs each process with what is known of it, and forgets the others.
+    /// Empties `originals`, and pairs each process with its [`Original`], or with a new one.
     fn take_originals<'a>(&mut self, container: &'a Container) -> Vec<(&'a Process, Original)> {
         let mut known = std::mem::take(&mut self.originals);
 

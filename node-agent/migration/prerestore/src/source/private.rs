@@ -70,7 +70,7 @@ impl Original {
         process: &Process,
         resolver: &Resolver,
     ) -> Result<Listing> {
-        let mut listing = Listing::read(process.pid, resolver)?.complete()?;
+        let mut listing = Listing::read(process.pid, resolver)?.require_none_left_out()?;
         // AIO requests write to memory even while the process is frozen, so they must end first.
         if !listing.aio_rings.is_empty() {
             let blocker = wait_for_aio(&resolver.spec.container.freezer)?;

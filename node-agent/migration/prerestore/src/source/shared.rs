@@ -60,7 +60,9 @@ struct SharedFile {
 }
 
 impl SharedFiles {
-    pub(super) fn update_files(&mut self, resolver: &Resolver) {
+    /// Tracks the shared memory files that `resolver` came across during a scan. A known file that
+    /// it didn't see no longer has an original.
+    pub(super) fn track_files_seen_by(&mut self, resolver: &Resolver) {
         let mut found = resolver.unnamed_files();
         found.retain(|_, file| file.directory.is_none());
 
@@ -77,7 +79,7 @@ impl SharedFiles {
         self.files.get(&inode).is_some_and(|file| file.original.is_some())
     }
 
-    pub(super) fn compare_running(&mut self, processes: &BTreeMap<Id, Original>) {
+    pub(super) fn find_changed_pages(&mut self, processes: &BTreeMap<Id, Original>) {
         let started = Instant::now();
         for file in self.files.values_mut() {
             if file.compare_written(|tracker, file| tracker.scan(file, &mut self.mmaps)).is_none() {

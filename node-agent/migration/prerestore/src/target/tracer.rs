@@ -80,7 +80,7 @@ impl Tracer {
                     // The calls in the batch end the thread.
                     Step::Exited => self.run_batch_until_exit(thread, &take(&mut batch))?,
                     // Start the batch without waiting, so that several processes work at once.
-                    Step::InBackground => {
+                    Step::RunPrecedingInBackground => {
                         start_batch(self.tid(thread)?, &batch)?;
                         background.push((thread, take(&mut batch)));
                     }
@@ -139,8 +139,11 @@ impl Tracer {
         let tid = self.tid(thread)?;
         match step {
             // `run` handles these.
-            Step::Call(_) | Step::Exited | Step::InBackground | Step::Barrier | Step::IfZero(_) => {
-            }
+            Step::Call(_)
+            | Step::Exited
+            | Step::RunPrecedingInBackground
+            | Step::Barrier
+            | Step::IfZero(_) => {}
             Step::MoveToScratch { bytes } => self.move_to_scratch(thread, *bytes)?,
             Step::Spawned(id) => {
                 // The preceding calls have created a thread or process, whose TID we learn from its

@@ -79,7 +79,7 @@ impl Timer {
         let notification: i32 = timer.get("it_sigev_notify")?;
         // The signal's number and value are in the `struct sigqueue` that the kernel allocates with
         // each timer.
-        let queued = signal_of(timer)?;
+        let queued = sigqueue_of(timer)?;
         let signal = queued.get("info.si_signo")?;
         require(
             CLOCKS.contains(&clock) && notification != libc::SIGEV_NONE && can_stay_pending(signal),
@@ -179,10 +179,10 @@ fn has_undelivered_expiry(timer: &KernelStruct, base: &KernelStruct) -> Result<b
     // An expiring timer is first armed, then runs its callback, and then has its signal queued. The
     // last two are read in that order, so that one of them shows the expiry.
     let is_running = base.get::<u64>("running")? == timer.address_of("it.real.timer")?;
-    let signal = signal_of(timer)?;
+    let signal = sigqueue_of(timer)?;
 
     // Since Linux 6.13, setting a timer only marks its queued signal as stale.
-    let is_stale = timer.has("it_signal_seq")
+    let is_stale = timer.has_member("it_signal_seq")
         && timer.bytes("it_signal_seq")? != timer.bytes("it_sigqueue_seq")?;
     // A list entry that points to itself isn't in any queue.
     let is_queued = !is_stale && signal.get::<u64>("list.next")? != signal.address_of("list")?;
@@ -191,8 +191,11 @@ fn has_undelivered_expiry(timer: &KernelStruct, base: &KernelStruct) -> Result<b
 }
 
 /// Before Linux 6.13, a timer only points to its signal.
-fn signal_of(timer: &KernelStruct) -> io::Result<KernelStruct> {
-    let address =
-        if timer.has("sigq.list") { timer.address_of("sigq")? } else { timer.get("sigq")? };
+fn sigqueue_of(timer: &KernelStruct) -> io::Result<KernelStruct> {
+    let address = if timer.has_member("sigq.list") {
+        timer.address_of("sigq")?
+    } else {
+        timer.get("sigq")?
+    };
     KernelStruct::read("sigqueue", address)
 }

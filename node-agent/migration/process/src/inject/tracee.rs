@@ -167,8 +167,8 @@ impl InjectionSession {
         self.run_to_syscall_entry(saved)?;
 
         // Another thread may have changed the code, so that the tracee has entered another syscall.
-        // That one is canceled at its entry, but must still run to its exit stop.
-        let is_intended_call = self.verify_syscall_entry(&registers)?;
+        // Even a canceled syscall must run to its exit stop.
+        let is_intended_call = self.cancel_syscall_unless_intended(&registers)?;
         self.run_to_syscall_exit()?;
         if !is_intended_call {
             return Err(InjectError::NoInstruction { pid: self.pid });
@@ -312,7 +312,7 @@ impl InjectionSession {
     /// Returns whether the tracee entered the intended syscall; its other threads may have changed
     /// its code. Any other syscall is canceled here, because the tracee's seccomp filters are
     /// suspended.
-    fn verify_syscall_entry(&self, wanted: &Registers) -> Result<bool, InjectError> {
+    fn cancel_syscall_unless_intended(&self, wanted: &Registers) -> Result<bool, InjectError> {
         let found = self.context("read registers", ptrace::registers(self.pid))?;
         let arguments = |of: &Registers| [of.rdi, of.rsi, of.rdx, of.r10, of.r8, of.r9];
         let is_ours = found.rip == wanted.rip + SYSCALL.len() as u64

@@ -50,7 +50,8 @@ impl KernelStruct {
         self.address
     }
 
-    pub fn has(&self, path: &str) -> bool {
+    /// Whether the struct has this member in the running kernel, whatever its value.
+    pub fn has_member(&self, path: &str) -> bool {
         self.layout.members.contains_key(path)
     }
 

@@ -16,7 +16,7 @@ use crate::state::{ContainerPhase, ProcessId, RestoreHook};
 
 impl Shim {
     pub(in crate::shim) fn create_blank(&mut self, mounts: &[OwnedFd]) -> Result<(), Refusal> {
-        let (Some(restore), None) = (&self.prepared, &self.init) else {
+        let (Some(restore), None) = (&self.pending_restore, &self.init) else {
             return Err(Refusal::phase("begin a pre-restore", "no restore is waiting"));
         };
 
@@ -45,7 +45,10 @@ impl Shim {
     }
 
     /// The event loop calls [`Self::hold_pre_restored`] after replying to this request.
-    pub(in crate::shim) fn adopt_blank(&mut self, locks: Vec<HeldLock>) -> Result<(), Refusal> {
+    pub(in crate::shim) fn adopt_pre_restored(
+        &mut self,
+        locks: Vec<HeldLock>,
+    ) -> Result<(), Refusal> {
         self.require_phase("complete a pre-restore", ContainerPhase::Prepared)?;
         if self.init.is_none() {
             return Err(no_process("complete a pre-restore"));
@@ -60,9 +63,9 @@ impl Shim {
 
     /// Waits for the commit.
     pub(super) fn hold_pre_restored(&mut self) {
-        self.restoring = self.init.take();
+        self.restorer_pidfd = self.init.take();
         let verdict = self.await_hook_reply(RestoreHook::PostRestore);
-        let init = self.restoring.take();
+        let init = self.restorer_pidfd.take();
 
         if let Err(refusal) = verdict {
             return self.restore_failed(chain(&refusal));

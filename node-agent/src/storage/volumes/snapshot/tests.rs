@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use dray_volume::BlockReceiver;
 
 use super::*;
-use crate::machine::volume_links::unshared;
+use crate::machine::volume_links::for_single_transfer;
 
 /// Mounted volumes in a temporary directory.
 struct Group {
@@ -34,7 +34,8 @@ impl Group {
             let image = self.path("image", index);
             let files = self.path("files", index);
             let is_mounted = volume::usage(&image, &files).is_ok();
-            let source = is_mounted.then(|| unshared(BlockSender::open(&image, &files).unwrap()));
+            let source =
+                is_mounted.then(|| for_single_transfer(BlockSender::open(&image, &files).unwrap()));
             SnapshotInput { image, files, source }
         };
         let disk = DiskReserve { dir: self.dir.path().into(), bytes: 0 };
@@ -176,7 +177,7 @@ fn mounting_idle_volume_fails_snapshot() {
 fn volumes_are_thawed_when_the_agent_dies() {
     let group = Group::new(2, 16 << 20);
     let dirs = [0, 1].map(|index| group.path("files", index));
-    let mut guard = ThawGuard::start(&dirs).unwrap();
+    let mut guard = ThawWatchdog::start(&dirs).unwrap();
     let _frozen = dirs.each_ref().map(|dir| volume::freeze(dir).unwrap());
 
     // Closing stdin is all that the watchdog sees when the agent dies.

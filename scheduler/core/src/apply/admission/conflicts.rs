@@ -44,18 +44,19 @@ fn port_violations(
     for (field, (protocol, port)) in
         workload.spec.template.newly_published(old.map(|old| &old.template))
     {
-        let problem = match state.rival(&Claim::Port(protocol, port), workload.name.as_str()) {
-            Some(Workload { name, deleting: true, .. }) => {
-                format!(
-                    "port {port} is in use until the last task of deleted workload {name} has \
+        let problem =
+            match state.rival_claimant(&Claim::Port(protocol, port), workload.name.as_str()) {
+                Some(Workload { name, deleting: true, .. }) => {
+                    format!(
+                        "port {port} is in use until the last task of deleted workload {name} has \
                      stopped"
-                )
-            }
-            Some(Workload { name, .. }) => {
-                format!("port {port} is already published by workload {name}")
-            }
-            None => continue,
-        };
+                    )
+                }
+                Some(Workload { name, .. }) => {
+                    format!("port {port} is already published by workload {name}")
+                }
+                None => continue,
+            };
 
         violations.push(Violation { field, problem: format!("{problem}; choose another port") });
     }
@@ -86,7 +87,7 @@ fn foreign_host(state: &State, namespace: &str, host: &str) -> Option<RouteProbl
     });
     let mut claims = [Claim::Host(host.into())].into_iter().chain(overlapping);
 
-    let rival = claims.find_map(|claim| state.rival(&claim, namespace))?;
+    let rival = claims.find_map(|claim| state.rival_claimant(&claim, namespace))?;
     let theirs =
         rival.spec.ingress.iter().find(|route| dray_model::ingress::overlap(&route.host, host));
     let host = theirs.map_or(host, |route| &route.host);
@@ -103,13 +104,14 @@ fn taken_path(
     let is_repeated =
         earlier.iter().any(|other| other.host == route.host && Claim::of_route(other) == claim);
 
-    let other = if is_repeated { name } else { &state.rival(&claim, name.as_str())?.name };
+    let other = if is_repeated { name } else { &state.rival_claimant(&claim, name.as_str())?.name };
     Some(("path", format!("{}{} is already routed to workload {other}", route.host, route.path)))
 }
 
 fn other_certificate(state: &State, route: &IngressRoute) -> Option<RouteProblem> {
     let host = &route.host;
-    let other = &state.rival(&Claim::Certificate(host.clone()), &tls_settings(route))?.name;
+    let other =
+        &state.rival_claimant(&Claim::Certificate(host.clone()), &tls_settings(route))?.name;
     Some((
         "tls",
         format!(

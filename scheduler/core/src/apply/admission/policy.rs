@@ -67,8 +67,7 @@ pub(super) fn check_footprint(
         return deny("spec", format!("{} tasks", new.tasks), format!("maxTasks: {max_tasks}"));
     }
 
-    // `objects_since` returns the namespace's new total, or `None` if the change adds no objects.
-    if let Some(objects) = new.objects_since(old)
+    if let Some(objects) = new.object_total_if_grown(old)
         && objects > u64::from(max_objects)
     {
         let subject = format!("{objects} objects");

@@ -53,13 +53,13 @@ impl<'a> Adoption<'a> {
         // What the log says about a node that is ahead is outdated, so remove the node from all
         // holders, and add it back below from its assignment. It may hold more images than that
         // lists, but reports them when it connects.
-        let adopted_nodes = self.adopted_nodes();
+        let adopted_nodes = self.nodes_with_adopted_reports();
         for record in images.values_mut() {
             record.holders.retain(|node| !adopted_nodes.contains(node));
         }
 
         // Go from the oldest report to the newest.
-        for (node, report) in self.ahead.iter().rev() {
+        for (node, report) in self.ahead_reports.iter().rev() {
             for ImageAssignment { reference, digest, holders: sources, .. } in
                 report.images.values()
             {
@@ -87,8 +87,8 @@ impl<'a> Adoption<'a> {
     }
 
     /// Returns the nodes whose assignments replace what the log says about their files.
-    fn adopted_nodes(&self) -> BTreeSet<&'a NodeName> {
-        self.ahead.iter().map(|(node, _)| *node).collect()
+    fn nodes_with_adopted_reports(&self) -> BTreeSet<&'a NodeName> {
+        self.ahead_reports.iter().map(|(node, _)| *node).collect()
     }
 
     /// Returns the digest that each tag points to. The newest report decides, or else the log.
@@ -98,7 +98,7 @@ impl<'a> Adoption<'a> {
             tags.insert(record.reference.as_str(), record.digest.as_str());
         }
 
-        for &(_, report) in self.ahead.iter().rev() {
+        for &(_, report) in self.ahead_reports.iter().rev() {
             for assigned in report.images.values() {
                 tags.insert(assigned.reference.as_str(), assigned.digest.as_str());
             }
@@ -112,7 +112,7 @@ impl<'a> Adoption<'a> {
     pub(super) fn adopt_checkpoints(&mut self) {
         let mut kept = BTreeSet::new();
         // The newest report is applied last.
-        for (node, report) in self.ahead.clone().into_iter().rev() {
+        for (node, report) in self.ahead_reports.clone().into_iter().rev() {
             for assigned in report.checkpoints.values() {
                 if let CheckpointAction::Keep { file } = &assigned.action {
                     kept.insert(&assigned.checkpoint);
@@ -121,12 +121,14 @@ impl<'a> Adoption<'a> {
             }
         }
 
-        let adopted_nodes = self.adopted_nodes();
+        let adopted_nodes = self.nodes_with_adopted_reports();
         for logged in self.old.checkpoints().values().filter(|logged| !kept.contains(&logged.name))
         {
             let is_gone = match logged.phase {
-                // The task of an ignored node is stopped, which ends its checkpoint too.
+                // `ahead_nodes` also has the nodes whose reports are ignored. Their tasks will be
+                // stopped, which ends the checkpoints too.
                 CheckpointPhase::Taking => self.ahead_nodes.contains(&logged.node),
+                // Every holder's report has been adopted, and none of them keeps the file.
                 CheckpointPhase::Ready => {
                     !logged.holders.is_empty()
                         && logged.holders.iter().all(|node| adopted_nodes.contains(node))

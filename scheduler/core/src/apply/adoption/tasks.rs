@@ -41,7 +41,7 @@ impl<'a> Adoption<'a> {
         // No claim may take the IP of a node, or of a task in a more recent report.
         let mut taken_ips: BTreeSet<_> =
             self.new.nodes.values().map(|node| node.overlay_ip).collect();
-        taken_ips.extend(self.ips_in_use(&undecided));
+        taken_ips.extend(self.ips_in_more_recent_reports(&undecided));
 
         // Two tasks may claim one IP: a node that was cut off may still have a deleted task whose
         // IP was reused. The task in the newer report gets the IP, so visit the tasks in the order
@@ -50,8 +50,8 @@ impl<'a> Adoption<'a> {
         let mut winners = Claims::new();
         for id in newest_first.iter().map(|claim| &claim.task.task) {
             let Some((id, claim)) = undecided.remove_entry(id) else { continue };
-            let is_free = taken_ips.insert(claim.task.ip);
-            let is_allocated = is_free && self.new.addresses.claim(claim.task.ip);
+            let was_free = taken_ips.insert(claim.task.ip);
+            let is_allocated = was_free && self.new.addresses.claim(claim.task.ip);
             if is_allocated {
                 winners.insert(id, claim);
             } else {
@@ -85,7 +85,7 @@ impl<'a> Adoption<'a> {
     /// been reused.
     fn usable_claims(&mut self) -> Vec<Claim<'a>> {
         let mut usable = Vec::new();
-        for (node, report) in self.ahead.clone() {
+        for (node, report) in self.ahead_reports.clone() {
             for claim in self.claims_in(node, report) {
                 if self.is_late(report) && self.reuses_revision(claim.task) {
                     let change = format!(
@@ -101,9 +101,12 @@ impl<'a> Adoption<'a> {
         usable
     }
 
-    /// Returns the claims in one node's report: those for its own tasks, and one for the target of
-    /// each committed migration from it. A source may have heard of a commit that its target
-    /// hasn't.
+    /// Returns the claims in one node's report: those for its own tasks, and those that it makes on
+    /// behalf of its migrations' targets.
+    ///
+    /// The log may be lost after a migration's source has heard of the commit, but before the
+    /// target has. Neither node then lists the task as its own, so the source claims it for the
+    /// target.
     fn claims_in(&self, node: &'a NodeName, report: &'a Assignment) -> Vec<Claim<'a>> {
         let mut claims: Vec<_> = report.tasks.values().map(|task| Claim { node, task }).collect();
 
@@ -114,16 +117,17 @@ impl<'a> Adoption<'a> {
                 continue;
             }
 
-            // A target that hasn't reported is taken at the source's word. One that has reported
-            // must know the migration too.
-            let task = match self.reports.get(&sent.peer) {
+            let target = &sent.peer;
+            let task = match self.reports.get(target) {
+                // The target hasn't reported, so there is only the source's word.
                 None => &sent.task,
-                Some(&target) => match target.migrations.get(&sent.migration) {
+                Some(&target_report) => match target_report.migrations.get(&sent.migration) {
                     Some(received) if received.peer == *node => &received.task,
+                    // Reports are untrusted, and the target's doesn't confirm the migration.
                     _ => continue,
                 },
             };
-            claims.push(Claim { node: &sent.peer, task });
+            claims.push(Claim { node: target, task });
         }
 
         claims
@@ -131,8 +135,8 @@ impl<'a> Adoption<'a> {
 
     /// The IPs of the unclaimed tasks on nodes that have seen later entries than all nodes that are
     /// ahead. That happens when a node turns up after an earlier resume.
-    fn ips_in_use(&self, claims: &Claims<'a>) -> impl Iterator<Item = Ipv4Addr> {
-        let newest = self.ahead.first().and_then(|(_, report)| rank(report));
+    fn ips_in_more_recent_reports(&self, claims: &Claims<'a>) -> impl Iterator<Item = Ipv4Addr> {
+        let newest = self.ahead_reports.first().and_then(|(_, report)| rank(report));
         let later = self.reports.values().filter(move |report| rank(report) > newest);
         later
             .flat_map(|report| report.tasks.values())
@@ -183,6 +187,7 @@ impl<'a> Adoption<'a> {
             }
 
             if !is_claimed {
+                // The task is gone, but a later one of that name must not reuse its epochs.
                 self.new.fencing_epochs.retire(&task.id);
                 self.note(&Change::Task(task.id.clone()), "no longer on any node");
             }
@@ -309,7 +314,7 @@ impl<'a> Adoption<'a> {
 
         // Apply the oldest report first, so that the newest one wins if both nodes of a migration
         // report it.
-        for (node, report) in self.ahead.clone().into_iter().rev() {
+        for (node, report) in self.ahead_reports.clone().into_iter().rev() {
             for assigned in unfinished_committed(report) {
                 self.adopt_migration(node, assigned);
             }

@@ -18,7 +18,7 @@ use dray_model::{Epoch, NodeName, TaskId, Volume, VolumeDir, VolumeId};
 
 use super::Adoption;
 use super::tasks::{Claim, Claims};
-use crate::apply::volume_expansion::expanded;
+use crate::apply::volume_expansion::expanded_for_mount;
 use crate::outcome::Change;
 
 /// A directory on a node's disk that may be the current copy of a volume.
@@ -52,7 +52,7 @@ impl<'a> Adoption<'a> {
             self.adopt_volumes_of(*claim);
         }
         // If no node is ahead, the log knows as much as the nodes about the other volumes.
-        if !self.ahead.is_empty() {
+        if !self.ahead_reports.is_empty() {
             self.locate_unclaimed(claims);
         }
         self.adopt_replicas();
@@ -73,22 +73,23 @@ impl<'a> Adoption<'a> {
         }
 
         if !all_reported {
-            self.guard_empty_slots(claims);
+            self.mark_empty_slots_missing(claims);
         }
         self.keep_groups_together();
     }
 
     /// Records the volumes in a claimed task's assignment as being on the claim's node.
-    fn adopt_volumes_of(&mut self, Claim { node, task }: Claim<'a>) {
+    fn adopt_volumes_of(&mut self, Claim { node, task: assignment }: Claim<'a>) {
         let project = self
             .new
             .workloads
-            .get(&task.task.workload)
+            .get(&assignment.task.workload)
             .and_then(|workload| workload.labels.get(PROJECT_LABEL));
 
-        for assigned in &task.volumes {
+        for assigned in &assignment.volumes {
             // Reports are untrusted, so skip a volume whose name is invalid.
-            let Ok(id) = format!("{}/{}", task.task, assigned.name).parse::<VolumeId>() else {
+            let Ok(id) = format!("{}/{}", assignment.task, assigned.name).parse::<VolumeId>()
+            else {
                 continue;
             };
 
@@ -100,9 +101,9 @@ impl<'a> Adoption<'a> {
             volume.project = project.cloned();
             // An assignment also lists the slot's volumes that the template doesn't mount. Those
             // that it does mount get the size and the reservation that the mount requests.
-            let mount = task.template.volumes().find(|mount| mount.name == assigned.name);
+            let mount = assignment.template.volumes().find(|mount| mount.name == assigned.name);
             if let Some(mount) = mount {
-                volume = expanded(volume, mount);
+                volume = expanded_for_mount(volume, mount);
             }
             self.new.volumes.records.insert(id, volume);
         }
@@ -134,7 +135,7 @@ impl<'a> Adoption<'a> {
     /// replicas, garbage and incomplete migrations.
     fn candidates(&self) -> BTreeMap<&'a VolumeDir, Candidate<'a>> {
         let mut candidates = BTreeMap::new();
-        // The nodes' reports are collected in the cluster's hold.
+        // The cluster is on hold until the merge. The hold's record has the nodes' reports.
         let Some(hold) = self.old.identity().hold() else { return candidates };
         let logged = self.old.volumes();
 
@@ -157,7 +158,7 @@ impl<'a> Adoption<'a> {
                 let is_ruled_out = trusts_log
                     && (logged_secondaries.contains(dir)
                         || logged.discarded_on(node).any(|discarded| discarded == dir));
-                if !is_ruled_out && !is_secondary(&report.assignment, dir) {
+                if !is_ruled_out && !is_assigned_as_secondary(&report.assignment, dir) {
                     candidates.insert(dir, Candidate { node, dir, size_bytes: stored.size_bytes });
                 }
             }
@@ -212,25 +213,25 @@ impl<'a> Adoption<'a> {
         candidates: &BTreeMap<&VolumeDir, Candidate<'_>>,
         all_reported: bool,
     ) {
-        let known = self.new.volumes.records.get(&id).cloned();
+        let listed = self.new.volumes.records.get(&id).cloned();
         // The copy that the log lists is a candidate, or its node hasn't reported.
-        let listed_copy_may_exist = known.as_ref().is_some_and(|known| {
-            candidates.contains_key(&known.dir) || !self.reports.contains_key(&known.node)
+        let listed_copy_may_exist = listed.as_ref().is_some_and(|listed| {
+            candidates.contains_key(&listed.dir) || !self.reports.contains_key(&listed.node)
         });
 
         // A task that the merge has kept from the log has no claim, but may be running. If its node
         // reports that it uses the copy that the log lists, that copy is current.
-        if let Some(known) = &known
+        if let Some(listed) = &listed
             && self.new.tasks.contains_key(&id.task)
-            && self.reports.get(&known.node).is_some_and(|report| is_mounted(report, &known.dir))
+            && self.reports.get(&listed.node).is_some_and(|report| is_mounted(report, &listed.dir))
         {
             return;
         }
 
-        match (known, unlisted) {
+        match (listed, unlisted) {
             (None, []) => {}
-            (Some(known), []) => {
-                self.decide_on_listed_copy(known, listed_copy_may_exist, all_reported)
+            (Some(listed), []) => {
+                self.decide_on_listed_copy(listed, listed_copy_may_exist, all_reported)
             }
             // The only copy that exists anywhere must be the current one.
             (_, [only]) if all_reported && !listed_copy_may_exist => {
@@ -238,8 +239,8 @@ impl<'a> Adoption<'a> {
                 self.put_and_note(volume, format!("on {}", only.node));
             }
             // Several copies may be the current one, so an admin has to choose.
-            (known, [first, ..]) => {
-                let volume = known.unwrap_or_else(|| self.record_for_copy(&id, *first));
+            (listed, [first, ..]) => {
+                let volume = listed.unwrap_or_else(|| self.record_for_copy(&id, *first));
                 let change = "its current copy is unknown; attach one of its found volumes";
                 self.put_and_note(marked_missing(volume), change);
             }
@@ -249,17 +250,17 @@ impl<'a> Adoption<'a> {
     /// Decides about a volume for which there is no candidate but the copy that the log lists.
     fn decide_on_listed_copy(
         &mut self,
-        known: Volume,
+        listed: Volume,
         listed_copy_may_exist: bool,
         all_reported: bool,
     ) {
-        let id = &known.id;
+        let id = &listed.id;
         // The log has the volume's task on a node that is ahead, but no node claims the task. So
         // the lost entries have stopped the task or moved it to another node.
         let has_task_left = !id.is_detached()
             && self.old.task(&id.task).is_some_and(|task| self.is_on_ahead_node(task));
 
-        if !known.used && !listed_copy_may_exist && self.ahead_nodes.contains(&known.node) {
+        if !listed.used && !listed_copy_may_exist && self.ahead_nodes.contains(&listed.node) {
             // The volume never had data, and its node, which knows more than the log, has no copy
             // of it. Nothing is lost by forgetting the volume.
             self.new.volumes.records.remove(id);
@@ -268,9 +269,9 @@ impl<'a> Adoption<'a> {
             // copy would then be stale.
             let change =
                 "its task may have moved to a missing node; attach a found volume, or delete it";
-            self.put_and_note(marked_missing(known), change);
-        } else if known.used && !listed_copy_may_exist {
-            self.put_and_note(marked_missing(known), "no longer on any node that has reported");
+            self.put_and_note(marked_missing(listed), change);
+        } else if listed.used && !listed_copy_may_exist {
+            self.put_and_note(marked_missing(listed), "no longer on any node that has reported");
         }
     }
 
@@ -299,10 +300,11 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// Gives each slot that has neither a task nor volumes a set of volumes that are marked
-    /// missing, so that it doesn't start with empty ones. It may have had both on a node that
-    /// hasn't reported.
-    fn guard_empty_slots(&mut self, claims: &Claims<'a>) {
+    /// Keeps a task from starting with new, empty volumes while its data is on a node that hasn't
+    /// reported. If the entries that created the task and its volumes are lost, its slot merely
+    /// looks unused. So each slot with neither a claim nor volumes gets volumes that are marked
+    /// missing.
+    fn mark_empty_slots_missing(&mut self, claims: &Claims<'a>) {
         let now_ms = self.new.clock_ms;
         // A volume's record needs a node, so use any that runs a task of the same workload.
         let nodes: BTreeMap<_, _> =
@@ -386,7 +388,7 @@ fn is_claimed(claims: &Claims<'_>, id: &VolumeId) -> bool {
 }
 
 /// Whether a node's assignment says that a directory isn't a volume's current copy.
-fn is_secondary(report: &Assignment, dir: &VolumeDir) -> bool {
+fn is_assigned_as_secondary(report: &Assignment, dir: &VolumeDir) -> bool {
     let incoming =
         report.owned_and_incoming().flat_map(|task| &task.volumes).any(|one| one.dir == *dir);
     (incoming && !is_mounted(report, dir))

@@ -1,10 +1,10 @@
 //! Rebuilds workloads from the settings and the templates in the nodes' assignments.
 //!
 //! This *adoption* happens when a cluster resumes after its log has lost entries. `self.old` is the
-//! state according to the log, `self.new` is the merged state, and `self.ahead` has the assignments
-//! that are newer than the log. A *claim* is a node's evidence that it had the right to run a task.
-//! A *pinned* template names exact image digests and secret values. A *note* is a difference that
-//! is shown to the admin, who confirms the merge.
+//! state according to the log, `self.new` is the merged state, and `self.ahead_reports` has the
+//! assignments that are newer than the log. A *claim* is a node's evidence that it had the right to
+//! run a task. A *pinned* template names exact image digests and secret values. A *note* is a
+//! difference that is shown to the admin, who confirms the merge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,8 +74,8 @@ impl<'a> Adoption<'a> {
         // lookup succeeds.
         let Some(pinned) = templates.get(&revision) else { return };
 
-        // If the log has this very revision, keep its template as the user wrote it. Otherwise
-        // derive that from the one that runs, which is pinned to image digests and secret values.
+        // A spec has the template as the user wrote it. Only the log has that, so for any other
+        // revision, it is derived from the pinned template.
         let same_revision = same_workload.filter(|old| {
             old.revision == revision && self.old.template(name, revision) == Some(pinned)
         });
@@ -84,10 +84,10 @@ impl<'a> Adoption<'a> {
             None => unpinned(pinned),
         };
 
-        let is_updating = running.keys().any(|other| *other != revision);
+        let runs_other_revisions = running.keys().any(|other| *other != revision);
         let rollout = match same_revision {
             Some(old) if old.rollout == settings.rollout => old.rollout,
-            _ => adopted_rollout(settings, is_updating, self.new.clock_ms),
+            _ => adopted_rollout(settings, runs_other_revisions, self.new.clock_ms),
         };
 
         let mut workload = Workload {
@@ -105,7 +105,7 @@ impl<'a> Adoption<'a> {
             daemon_slots: same_workload.map(|old| old.daemon_slots.clone()).unwrap_or_default(),
             runs: same_workload.map(|old| old.runs.clone()).unwrap_or_default(),
             scheduled_ms: same_workload.map_or(0, |old| old.scheduled_ms),
-            service_ip: self.service_ip(name, settings),
+            service_ip: self.claim_service_ip(name, settings),
         };
         // Drop the log's history beyond the adopted revision.
         workload.revisions.retain(|other, _| *other <= revision);
@@ -162,7 +162,7 @@ impl<'a> Adoption<'a> {
     /// earlier generation.
     fn newest_settings(&self) -> BTreeMap<&'a WorkloadName, WorkloadSettings> {
         let mut newest = BTreeMap::new();
-        for (_, report) in &self.ahead {
+        for (_, report) in &self.ahead_reports {
             for (name, reported) in &report.workloads {
                 let logged = self.old.workload(name).filter(|_| self.is_late(report));
                 newest.entry(name).or_insert_with(|| {
@@ -174,7 +174,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// A workload's name keeps its service IP, so only a new name takes the reported one.
-    fn service_ip(
+    fn claim_service_ip(
         &mut self,
         name: &WorkloadName,
         settings: &WorkloadSettings,
@@ -244,7 +244,7 @@ impl<'a> Adoption<'a> {
     /// IPs, and the secret values that its tasks run with.
     fn note_lost_dependencies(&mut self, new: &Workload, running: &Templates) {
         if let Some(request) = &new.spec.floating_ip
-            && let Err(why) = crate::floating_ips::candidates(self.old, &new.name, request)
+            && let Err(why) = crate::floating_ips::candidate_addresses(self.old, &new.name, request)
         {
             self.note(
                 &Change::Workload(new.name.clone()),
@@ -275,7 +275,7 @@ impl<'a> Adoption<'a> {
     /// lost entries may have done or undone.
     pub(super) fn settle_workloads(&mut self, claims: &Claims<'a>) {
         // If no node has an assignment that is newer than the log, nothing is known to be lost.
-        if self.ahead.is_empty() {
+        if self.ahead_reports.is_empty() {
             return;
         }
 
@@ -293,14 +293,9 @@ impl<'a> Adoption<'a> {
 
             // The log has tasks of this workload on nodes, but the nodes report none. A lost entry
             // has probably deleted the workload.
-            let is_gone = placed_before.contains(&name) && !placed_now.contains(&name);
-            if is_gone && !workload.deleting {
-                let change = keep_from_starting(&mut workload, &ports_in_use);
-                workload.etag = self.new.applied.to_string();
-                self.note(
-                    &Change::Workload(name.clone()),
-                    format!("no longer on any node: {change}"),
-                );
+            let has_vanished = placed_before.contains(&name) && !placed_now.contains(&name);
+            if has_vanished && !workload.deleting {
+                self.retire_vanished_workload(&mut workload, &ports_in_use);
             }
 
             // Make a cron job skip the runs that were due since the log's last entry, because they
@@ -313,16 +308,30 @@ impl<'a> Adoption<'a> {
             // volumes: in the lost entries, a new workload may have reused the name.
             workload.discards_volumes = false;
 
-            self.drop_later_templates(&workload);
+            self.drop_unused_later_templates(&workload);
             self.new.workloads.insert(name, workload.into());
         }
 
         self.adopt_daemon_slots(claims);
     }
 
+    /// Keeps a workload that no node runs anymore from starting again, and tells the admin how.
+    fn retire_vanished_workload(
+        &mut self,
+        workload: &mut Workload,
+        ports_in_use: &BTreeSet<(Protocol, u16)>,
+    ) {
+        let change = keep_from_starting(workload, ports_in_use);
+        workload.etag = self.new.applied.to_string();
+        self.note(
+            &Change::Workload(workload.name.clone()),
+            format!("no longer on any node: {change}"),
+        );
+    }
+
     /// Drops the unused templates beyond a workload's revision. A later revision would otherwise
     /// get such a template instead of its own.
-    fn drop_later_templates(&mut self, workload: &Workload) {
+    fn drop_unused_later_templates(&mut self, workload: &Workload) {
         let tasks = self.new.tasks.range(TaskId::all_of(&workload.name));
         let used: BTreeSet<u64> = tasks.map(|(_, task)| task.revision).collect();
 

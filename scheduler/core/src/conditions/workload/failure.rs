@@ -123,7 +123,7 @@ impl WorkloadView<'_> {
 }
 
 fn failed_run(workload: &Workload) -> Option<Condition> {
-    let why = describe_failure(workload.run()?.failure.as_ref()?);
+    let why = describe_failure(workload.latest_run()?.failure.as_ref()?);
     Some(Condition::failed(READY, "RunFailed", format!("run {} failed{why}", workload.revision)))
 }
 

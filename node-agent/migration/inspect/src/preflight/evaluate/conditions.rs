@@ -9,12 +9,17 @@ use crate::preflight::report::{Blocker, ProcessCondition};
 /// process during a dump, and a restore needs one more.
 const FREE_DESCRIPTORS_MIN: u64 = 4;
 
-pub(super) fn conditions(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<Blocker> {
+pub(super) fn process_blockers(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<Blocker> {
     let tracer = facts.processes.iter().find(|other| other.pid == process.tracer);
     let of_process = [
         tracer.map(|tracer| ProcessCondition::TracedWithin(tracer.name.clone())),
-        facts.sharing.contains(&process.pid).then_some(ProcessCondition::SharedMemory),
-        process.has_many_signals.then_some(ProcessCondition::QueuedSignals(QUEUED_SIGNALS_MAX)),
+        facts
+            .address_space_sharers
+            .contains(&process.pid)
+            .then_some(ProcessCondition::SharedMemory),
+        process
+            .has_too_many_queued_signals
+            .then_some(ProcessCondition::QueuedSignals(QUEUED_SIGNALS_MAX)),
         no_descriptors(process),
     ];
 

@@ -12,7 +12,7 @@ fn sample(pid: i32) -> ProcessFacts {
         parent: 101,
         session: 1,
         tracer: 0,
-        has_many_signals: false,
+        has_too_many_queued_signals: false,
         open_files_max: None,
         bits32: false,
         threads: 1,
@@ -35,17 +35,17 @@ fn container(descriptors: Vec<Descriptor>) -> ContainerFacts {
     ContainerFacts {
         init: sample(101),
         unsupported_root: None,
-        sharing: BTreeSet::new(),
+        address_space_sharers: BTreeSet::new(),
         half_open: BTreeSet::new(),
         closed_peer_inodes: BTreeSet::new(),
         processes: vec![sample(101), ProcessFacts { descriptors, ..sample(105) }],
         mounts: vec![root],
         multicast_groups: 0,
         cgroup_setting: None,
-        unix: BTreeMap::new(),
-        waiting: Vec::new(),
+        unix_sockets: BTreeMap::new(),
+        stalled_listeners: Vec::new(),
         locks: Vec::new(),
-        over_limit: None,
+        memory_limit_blocker: None,
     }
 }
 
@@ -226,7 +226,7 @@ fn external_unix_peers_block() {
         (70, named),
         (65, to(0)),
     ];
-    facts.unix = BTreeMap::from(all);
+    facts.unix_sockets = BTreeMap::from(all);
 
     check(
         &facts,
@@ -248,7 +248,7 @@ fn unaccepted_connections_block() {
     let mut facts = container(vec![Descriptor { file: (9, 33), socket, ..open("socket:[33]") }]);
 
     let address = ([0, 0, 0, 0], 80).into();
-    facts.waiting = vec![
+    facts.stalled_listeners = vec![
         AcceptQueue { address, connections: 4, inode: 33 },
         // This listener's process has already exited.
         AcceptQueue { address, connections: 1, inode: 34 },

@@ -183,9 +183,9 @@ impl OpenFile {
 
         Descriptor {
             fd: *fd,
-            is_partly_read: meta.is_dir() && is_midway(pid, *fd, fdinfo),
+            is_partly_read: meta.is_dir() && is_listing_midway(pid, *fd, fdinfo),
             link: link.to_string_lossy().into_owned(),
-            mount: number(fdinfo, "mnt_id").unwrap_or(0),
+            mount: fdinfo_number(fdinfo, "mnt_id").unwrap_or(0),
             file: (meta.dev(), meta.ino()),
             deleted_bytes: deleted_bytes(meta),
             storage: Storage::of(path, meta),
@@ -193,11 +193,11 @@ impl OpenFile {
             // CRIU can't create the file again there.
             is_replaced: meta.nlink() == 0 && is_on_read_only_mount(path),
             device: device(meta),
-            is_semaphore: number(fdinfo, SEMAPHORE) == Some(1),
+            is_semaphore: fdinfo_number(fdinfo, SEMAPHORE) == Some(1),
             socket: socket.facts,
             flags: i32::from_str_radix(Fields::of(fdinfo).get("flags"), 8).unwrap_or(0),
-            terminal: number(fdinfo, "tty-index"),
-            watched: fdinfo.lines().filter_map(watched).collect(),
+            terminal: fdinfo_number(fdinfo, "tty-index"),
+            watched: fdinfo.lines().filter_map(parse_inotify_watch).collect(),
             defer_accept: duplicate.and_then(DeferAcceptListener::of),
             is_unread_netlink: is_netlink && duplicate.is_some_and(is_readable),
             is_message_queue: meta.is_file()
@@ -207,7 +207,7 @@ impl OpenFile {
     }
 }
 
-fn is_midway(pid: i32, directory_fd: i32, fdinfo: &str) -> bool {
+fn is_listing_midway(pid: i32, directory_fd: i32, fdinfo: &str) -> bool {
     matches!(DirectoryPosition::of(pid, directory_fd, fdinfo), Ok(DirectoryPosition::Midway))
 }
 
@@ -265,13 +265,13 @@ fn is_readable(socket: &OwnedFd) -> bool {
 
 /// Parses the device and inode from an inotify line in fdinfo. The kernel stores the minor number
 /// in the low 20 bits of the device.
-fn watched(line: &str) -> Option<(String, u64)> {
+fn parse_inotify_watch(line: &str) -> Option<(String, u64)> {
     watches::inode(line)
         .map(|(device, inode)| (format!("{}:{}", device >> 20, device & 0xf_ffff), inode))
 }
 
 /// Parses a numeric field of `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).
-fn number(info: &str, name: &str) -> Option<u64> {
+fn fdinfo_number(info: &str, name: &str) -> Option<u64> {
     Fields::of(info).get(name).parse().ok()
 }
 
@@ -283,7 +283,10 @@ mod tests {
     fn parses_fdinfo_fields() {
         let info = "pos:\t0\nflags:\t04002\nmnt_id:\t16\nino:\t55\n\
             eventfd-count:                5\neventfd-id: 3\neventfd-semaphore: 1\n";
-        assert_eq!((number(info, "mnt_id"), number(info, SEMAPHORE)), (Some(16), Some(1)));
-        assert_eq!(number("pos:\t0\n", SEMAPHORE), None);
+        assert_eq!(
+            (fdinfo_number(info, "mnt_id"), fdinfo_number(info, SEMAPHORE)),
+            (Some(16), Some(1))
+        );
+        assert_eq!(fdinfo_number("pos:\t0\n", SEMAPHORE), None);
     }
 }

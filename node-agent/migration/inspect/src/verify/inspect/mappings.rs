@@ -88,7 +88,8 @@ impl FileNameCache {
         let mut mappings = Vec::with_capacity(listed.len());
         for &vmas::Vma { start, end, flags, offset_pages, path, .. } in listed {
             if path != 0 && !names.contains_key(&path) {
-                let (name, stat) = dir.mapped(&format!("map_files/{start:x}-{end:x}"))?;
+                let (name, stat) =
+                    dir.describe_mapped_file(&format!("map_files/{start:x}-{end:x}"))?;
                 names.insert(path, (base_name(&name).into(), stat));
             }
 
@@ -270,7 +271,7 @@ mod tests {
             [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
         let [quick, slow] =
             both.map(|listed| FileNameCache::default().name_mappings(&listed, &dir).unwrap());
-        let code = format!("rd ex {}+", base_name(&dir.mapped("exe").unwrap().0));
+        let code = format!("rd ex {}+", base_name(&dir.describe_mapped_file("exe").unwrap().0));
         shell.wait().unwrap();
         assert_eq!(quick, slow);
 

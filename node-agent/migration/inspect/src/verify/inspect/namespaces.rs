@@ -7,7 +7,7 @@ use dray_linux::mountinfo::{MountEntry, mounts};
 use rustix::fs::{Dir, FileType, readlinkat};
 
 use crate::proc::mountinfo;
-use crate::verify::container::{Container, directory};
+use crate::verify::container::{Container, open_dir_no_symlinks};
 use crate::verify::property::Property;
 use crate::verify::snapshot::{Snapshot, join_values};
 use crate::verify::{ipc, semaphores};
@@ -27,7 +27,7 @@ pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
     record_mounts(&mountinfo(container.init)?, &mut seen);
     for path in UNTRANSFERRED_DIRS {
         // A container may lack the directory.
-        if let Ok(dir) = directory(container.init, path) {
+        if let Ok(dir) = open_dir_no_symlinks(container.init, path) {
             record_files(path, &dir, &mut seen)?;
         }
     }

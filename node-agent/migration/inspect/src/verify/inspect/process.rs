@@ -49,7 +49,7 @@ pub(super) fn record(
     let subject = FactSubject::Process(process.id);
     into.record(Row::Directories, subject, Property::WorkingDirectory, dir.link("cwd")?);
     into.record(Row::Directories, subject, Property::RootDirectory, dir.link("root")?);
-    let (program, _) = dir.mapped("exe")?;
+    let (program, _) = dir.describe_mapped_file("exe")?;
     into.record(Row::Names, subject, Property::Program, program);
 
     for (file, property) in [
@@ -110,8 +110,8 @@ fn record_timers(subject: FactSubject, timers: &str, into: &mut Snapshot) {
     }
 }
 
-/// Records the number of child processes. Zombie children aren't in the cgroup, but their parent
-/// may still wait for them.
+/// Records the number of child processes, and the exit status of each zombie among them. Zombies
+/// aren't in the cgroup, but their parent may still wait for them.
 fn record_children(
     container: &Container,
     subject: FactSubject,
@@ -127,8 +127,7 @@ fn record_children(
 
     into.record(Row::Processes, subject, Property::ChildCount, children.len());
     for child in children {
-        let is_in_cgroup = container.id_of(child) != 0;
-        if !is_in_cgroup {
+        if !container.has_live_process(child) {
             record_exit_status(subject, &ProcDir::of(child)?, into)?;
         }
     }

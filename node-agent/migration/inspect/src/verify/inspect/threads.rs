@@ -197,7 +197,8 @@ fn record_scheduling(
         rustix::process::getpriority_process(Pid::from_raw(tid))?,
     );
 
-    // An I/O priority in a class that takes privileges to set is `None`, and isn't recorded.
+    // The target reapplies what is recorded here. It doesn't set an I/O priority whose class takes
+    // privileges, so such a priority is `None`. The default timer slack needs no reapplying.
     if let Some(priority) = sched::io_priority(tid)? {
         into.record(Row::Tuning, subject, Property::IoPriority, priority);
     }

@@ -67,7 +67,7 @@ impl FaultServer<'_> {
                 // The page is present already, so skip it.
                 Err(FillError { cause: Errno::EXIST, .. }) => PAGE_BYTES,
                 Err(FillError { cause, .. }) => {
-                    outcome = classify(cause);
+                    outcome = outcome_of_errno(cause);
                     break;
                 }
             };
@@ -78,9 +78,9 @@ impl FaultServer<'_> {
         let filled = Span { start: extent.span.start, end: next };
         client.space.mark_done(filled);
         // Free the store's copy of the pages, unless a forked process needs them too.
-        if !client.shares_store && !filled.is_empty() {
-            let bytes = usize::try_from(filled.bytes()).unwrap_or_default();
-            self.store.discard(extent.offset, bytes).map_err(ServeError::Store)?;
+        if !client.shares_stored_pages && !filled.is_empty() {
+            let discard_bytes = usize::try_from(filled.bytes()).unwrap_or_default();
+            self.store.discard(extent.offset, discard_bytes).map_err(ServeError::Store)?;
         }
 
         // A container that is out of memory is retried, but only until `OUT_OF_MEMORY_TIMEOUT`.
@@ -99,7 +99,7 @@ impl FaultServer<'_> {
 }
 
 /// Classifies an error from `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` (ioctl_userfaultfd(2)).
-pub(super) fn classify(cause: Errno) -> FillOutcome {
+pub(super) fn outcome_of_errno(cause: Errno) -> FillOutcome {
     match cause {
         Errno::EXIST => FillOutcome::Filled,
         Errno::AGAIN | Errno::INTR => FillOutcome::Retry,

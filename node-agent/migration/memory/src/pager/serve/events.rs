@@ -119,7 +119,7 @@ impl FaultServer<'_> {
             UffdEvent::Fault { address } => {
                 client.faults.insert(address);
             }
-            UffdEvent::Removed(span) => client.space.apply(MappingChange::Removed(span)),
+            UffdEvent::Removed(span) => client.space.apply(MappingChange::Discarded(span)),
             UffdEvent::Unmapped(span) => client.space.apply(MappingChange::Unmapped(span)),
             UffdEvent::Remapped { from, to, bytes } => {
                 client.space.apply(MappingChange::Moved {
@@ -128,7 +128,7 @@ impl FaultServer<'_> {
                 });
             }
             UffdEvent::Forked(uffd) => {
-                client.shares_store = true;
+                client.shares_stored_pages = true;
                 // The child lacks the same pages as its parent, so it starts with the parent's
                 // state. It goes to the end of the list and is filled last, because most children
                 // call `exec` before their turn.
@@ -139,7 +139,7 @@ impl FaultServer<'_> {
                 self.clients.push(Client {
                     cursor,
                     is_cursor_stale,
-                    shares_store: true,
+                    shares_stored_pages: true,
                     ..Client::new(uffd, space)
                 });
                 // The kernel sends no event when a process exits, so look for exited ones whenever
