@@ -136,16 +136,23 @@ fn roll_back(
     }
 
     // Another workload may have published one of the earlier revision's ports since. That must not
-    // block an automatic rollback. Nodes publish the ports that the spec has.
+    // block an automatic rollback.
     let is_automatic = matches!(origin, RevisionOrigin::Rollback { .. });
     if is_automatic {
         unpublish_taken_ports(state, &old.name, &mut template);
     }
 
     state.put_template(&old.name, revision, pinned);
-    let spec = WorkloadSpec { template, ..old.spec.clone() };
+    let spec = WorkloadSpec { template: template.clone(), ..old.spec.clone() };
     let etag = state.applied().to_string();
     put_revision(state, old, Workload { spec, revision, etag, ..old.clone() }, origin);
+
+    // The revision's template must lose those ports too, because a task with a published port
+    // admits all nodes despite `allowFrom`. This comes after `put_revision`, which keeps only the
+    // tasks whose template is the same.
+    if is_automatic {
+        state.update_template_in_place(&old.name, revision, &template);
+    }
 
     reassign_slots_of(state, &old.name);
 }

@@ -5,9 +5,9 @@ use dray_model::object::user::UserSpec;
 use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::policy::NamespacePolicy;
 use dray_model::resources::Quantities;
-use dray_model::spec::{Labels, WorkloadSpec};
+use dray_model::spec::{Labels, Template, WorkloadSpec};
 use dray_model::update::{Rollout, TaskFailure};
-use dray_model::{Workload, WorkloadName};
+use dray_model::{TaskId, Workload, WorkloadName};
 use serde_json::{Value, json};
 
 use crate::command::{ImportedImage, Precondition};
@@ -210,23 +210,49 @@ fn failed_update_gives_a_tenant_no_privilege_back() {
         }
 
         let name: WorkloadName = "z.team".parse().unwrap();
-        let rollout = Some(Rollout { from: Some(1), since_ms: 0, paused: false, surge: 0 });
-        state.put_workload(Workload { rollout, ..state.workload(&name).unwrap().clone() });
-        let failure = TaskFailure {
-            task: "z-0.team".parse().unwrap(),
-            reason: "crashed".into(),
-            last_logs: String::new(),
-        };
-        run(
-            &mut state,
-            ADMIN,
-            Op::FailUpdate { workload: name.clone(), revision: 2, failure: failure.into() },
-        )
-        .unwrap();
+        fail_first_update(&mut state, &name);
 
         let ports = state.workload(&name).unwrap().spec.template.ports().count();
         assert_eq!(ports == 1, rolls_back, "{role}");
     }
+}
+
+#[test]
+fn rollback_unpublishes_a_taken_port_and_keeps_the_tasks() {
+    let mut state = with_team(permissive());
+    let name: WorkloadName = "z.team".parse().unwrap();
+    for op in [
+        publishing("z.team", [8080, 8081]),
+        Op::CreateTask { workload: name.clone(), slot: 0 },
+        apply("z.team", &json!({"container.image": "app:2"})),
+        publishing("rival.team", [8080]),
+    ] {
+        run(&mut state, ADMIN, op).unwrap();
+    }
+
+    fail_first_update(&mut state, &name);
+
+    let in_spec = &state.workload(&name).unwrap().spec.template;
+    let pinned: &Template = state.template(&name, 3).unwrap();
+    for template in [in_spec, pinned] {
+        let published: Vec<u16> = template.ports().filter_map(|port| port.publish).collect();
+        assert_eq!(published, [8081]);
+    }
+    assert_eq!(state.tasks_of(&name).next().unwrap().revision, 3);
+}
+
+/// Fails a workload's update from revision 1 to revision 2.
+fn fail_first_update(state: &mut State, name: &WorkloadName) {
+    let rollout = Some(Rollout { from: Some(1), since_ms: 0, paused: false, surge: 0 });
+    state.put_workload(Workload { rollout, ..state.workload(name).unwrap().clone() });
+
+    let failure = TaskFailure {
+        task: TaskId { workload: name.clone(), slot: 0 },
+        reason: "crashed".into(),
+        last_logs: String::new(),
+    };
+    let op = Op::FailUpdate { workload: name.clone(), revision: 2, failure: failure.into() };
+    run(state, ADMIN, op).unwrap();
 }
 
 #[test]
