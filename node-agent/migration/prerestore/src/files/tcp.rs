@@ -398,20 +398,32 @@ fn read_send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
         return Ok(Vec::new());
     }
 
-    let set =
-        |option, value: u32| options::set(fd.as_fd(), (IPPROTO_TCP, option), &value.to_ne_bytes());
-    // Repair mode overwrites `SO_REUSEADDR`, so that is put back too, even if peeking fails.
-    let reuses_address = socket_reuseaddr(fd)?;
-    set(TCP_REPAIR, REPAIR_ON)?;
-    set(TCP_REPAIR_QUEUE, SEND_QUEUE)?;
-    let queue = peek(fd, length + SEGMENT_BYTES_MAX);
-    set(TCP_REPAIR, REPAIR_OFF)?;
-    set_socket_reuseaddr(fd, reuses_address)?;
+    let mut queue = in_repair_mode(fd, || {
+        set_original_option(fd, TCP_REPAIR_QUEUE, SEND_QUEUE)?;
+        peek(fd, length + SEGMENT_BYTES_MAX)
+    })?;
 
-    let mut queue = queue?;
     let acknowledged =
         queue.len().checked_sub(length).ok_or(Unsupported::SocketFeature("sk_write_queue"))?;
     Ok(queue.split_off(acknowledged))
+}
+
+/// Runs `read` with an original socket in repair mode. The socket leaves that mode even if `read`
+/// fails, because the task then goes on using it.
+fn in_repair_mode<T>(fd: &OwnedFd, read: impl FnOnce() -> Result<T>) -> Result<T> {
+    // Repair mode overwrites `SO_REUSEADDR`.
+    let reuses_address = socket_reuseaddr(fd)?;
+    set_original_option(fd, TCP_REPAIR, REPAIR_ON)?;
+
+    let result = read();
+
+    set_original_option(fd, TCP_REPAIR, REPAIR_OFF)?;
+    set_socket_reuseaddr(fd, reuses_address)?;
+    result
+}
+
+fn set_original_option(fd: &OwnedFd, option: i32, value: u32) -> Result<()> {
+    Ok(options::set(fd.as_fd(), (IPPROTO_TCP, option), &value.to_ne_bytes())?)
 }
 
 fn set_tcp_option<const N: usize>(fd: i32, option: i32, value: [u32; N], script: &mut Script) {
@@ -421,4 +433,27 @@ fn set_tcp_option<const N: usize>(fd: i32, option: i32, value: [u32; N], script:
 /// Compares sequence numbers, which wrap around.
 fn earlier(one: u32, other: u32) -> u32 {
     if one.wrapping_sub(other).cast_signed() < 0 { one } else { other }
+}
+
+#[cfg(test)]
+mod tests {
+    use dray_process::sys::is_in_repair;
+    use rustix::net::{AddressFamily, SocketType, socket};
+
+    use super::*;
+
+    #[test]
+    fn socket_leaves_repair_mode_after_an_error() {
+        const NO_SUCH_QUEUE: u32 = 99;
+        let fd = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+        set_socket_reuseaddr(&fd, true).unwrap();
+
+        let result =
+            in_repair_mode(&fd, || set_original_option(&fd, TCP_REPAIR_QUEUE, NO_SUCH_QUEUE));
+
+        let Err(Error::Os(cause)) = result else { panic!("{result:?}") };
+        assert_eq!(cause.raw_os_error(), Some(libc::EINVAL));
+        assert!(!is_in_repair(fd.as_fd()).unwrap());
+        assert!(socket_reuseaddr(&fd).unwrap());
+    }
 }
