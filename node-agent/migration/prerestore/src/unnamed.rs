@@ -8,7 +8,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use dray_process::checksums::for_each_extent;
-use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::fs::{StatVfsMountFlags, flistxattr, statvfs};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -56,8 +57,7 @@ impl SmallFile {
         check_recreatable(original, spec)?;
         let file = original.open()?;
         let metadata = file.metadata()?;
-        let xattr_list_bytes = rustix::fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0);
-        require(xattr_list_bytes == 0, original.unsupported())?;
+        require(!has_extended_attributes(&file)?, original.unsupported())?;
         let extents = read_extents(&file, metadata.len())?;
 
         let mut name = original.name.clone();
@@ -129,6 +129,15 @@ impl SmallFile {
     }
 }
 
+fn has_extended_attributes(file: &std::fs::File) -> io::Result<bool> {
+    match flistxattr(file, &mut [0_u8; 0]) {
+        Ok(list_bytes) => Ok(list_bytes > 0),
+        // The file system can't store any.
+        Err(Errno::NOTSUP) => Ok(false),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
 /// Reads a file's data without its holes, as pieces with their offsets.
 fn read_extents(file: &std::fs::File, size_bytes: u64) -> io::Result<Vec<(u64, ByteBuf)>> {
     let mut extents = Vec::new();
@@ -156,4 +165,20 @@ fn times_of(file: &std::fs::Metadata) -> Times {
 
 fn set_times(fd: i32, times: Times, script: &mut Script) {
     call!(script, utimensat(fd, 0, times.map(i64::cast_unsigned), 0));
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{Mode, OFlags, open};
+
+    use super::*;
+
+    #[test]
+    fn unreadable_extended_attributes_are_an_error() {
+        // flistxattr(2) rejects an `O_PATH` descriptor.
+        let file = open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).unwrap();
+
+        let error = has_extended_attributes(&file.into()).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EBADF));
+    }
 }
