@@ -115,6 +115,10 @@ impl<'a> Fields<'a> {
         Self(text.lines().filter_map(|line| line.split_once(':')).collect())
     }
 
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|field| field.0 == name)
+    }
+
     /// Returns a field's value, or an empty string if the kernel doesn't provide the field.
     pub(crate) fn get(&self, name: &str) -> &'a str {
         self.0.iter().find(|field| field.0 == name).map_or("", |field| field.1.trim())

@@ -95,6 +95,9 @@ fn thread_violation(
             .iter()
             .any(|&[_first_inside, first_on_host, count]| id.wrapping_sub(first_on_host) < count)
     };
+    // Only the list of supplementary groups may be empty.
+    let shows_ids =
+        !status.get("Uid").is_empty() && !status.get("Gid").is_empty() && status.has("Groups");
     let mut ids = ["Uid", "Gid", "Groups"]
         .into_iter()
         .flat_map(|name| status.get(name).split_ascii_whitespace());
@@ -103,7 +106,9 @@ fn thread_violation(
         .iter()
         .all(|set| status.bits(set).is_ok_and(|bits| bits & !security_context.capabilities == 0));
 
-    if !has_only_granted_ids {
+    if !shows_ids {
+        Some("has a status without its user or group IDs")
+    } else if !has_only_granted_ids {
         Some("has a user or group ID outside the container's range")
     } else if !has_only_granted_capabilities {
         Some("has capabilities that the container was not granted")
@@ -181,7 +186,8 @@ mod tests {
 
     #[test]
     fn detects_excess_thread_privileges() {
-        let within = "Uid:\t1000\t1009\nCapInh:0\nCapPrm:3\nCapEff:1\nCapBnd:3\nCapAmb:0\n\
+        let within = "Uid:\t1000\t1009\nGid:\t1000\nGroups:\t\n\
+            CapInh:0\nCapPrm:3\nCapEff:1\nCapBnd:3\nCapAmb:0\n\
             NoNewPrivs:1\nSeccomp_filters:2";
         let check = |first: &str| {
             thread_violation(&Fields::of(&format!("{first}\n{within}")), &security_context())
@@ -197,6 +203,12 @@ mod tests {
             "Seccomp_filters:1",
         ] {
             assert!(check(beyond).is_some(), "{beyond}");
+        }
+
+        for missing in within.lines() {
+            let status = within.replace(missing, "");
+            let violation = thread_violation(&Fields::of(&status), &security_context());
+            assert!(violation.is_some(), "without {missing}");
         }
     }
 
