@@ -79,10 +79,6 @@ impl KernelCache {
             write_atomically(&cache, &contents).path_context("write", &cache)?;
         }
 
-        // The bind mount needs an existing target. The file stays empty: any other CRIU treats it
-        // as an outdated cache and removes it.
-        let mount_point = OpenOptions::new().append(true).create(true).mode(0o600).open(KDAT_PATH);
-        mount_point.path_context("create", KDAT_PATH)?;
         Ok(Self::BindMounted(cache))
     }
 
@@ -99,17 +95,28 @@ impl KernelCache {
         }
     }
 
-    /// Returns the bind mount, if any, that a new CRIU process needs to find its kernel feature
+    /// Prepares the bind mount, if any, that a new CRIU process needs to find its kernel feature
     /// cache.
-    pub(super) fn mount(&self) -> Option<ChildMount> {
-        match self {
-            Self::Native => None,
-            Self::BindMounted(cache) => {
-                let source = CString::new(cache.as_os_str().as_encoded_bytes()).ok()?;
-                Some(ChildMount { source, target: CString::new(KDAT_PATH).ok()?, kind: None })
+    pub(super) fn prepare_mount(&self) -> Option<ChildMount> {
+        let Self::BindMounted(cache) = self else { return None };
+
+        match prepare_bind_mount(cache, Path::new(KDAT_PATH)) {
+            Ok(mount) => Some(mount),
+            Err(error) => {
+                tracing::warn!("failed to create {KDAT_PATH}, so CRIU starts slowly: {error}");
+                None
             }
         }
     }
+}
+
+/// Creates the mount point, which must be done for every start: it is an empty file, so any CRIU
+/// without the bind mount treats it as an outdated cache and removes it.
+fn prepare_bind_mount(cache: &Path, mount_point: &Path) -> io::Result<ChildMount> {
+    OpenOptions::new().append(true).create(true).mode(0o600).open(mount_point)?;
+
+    let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
+    Ok(ChildMount { source: text(cache)?, target: text(mount_point)?, kind: None })
 }
 
 /// Makes CRIU probe the kernel and returns the contents of the cache file it wrote.
@@ -157,4 +164,33 @@ fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
 
 fn is_tmpfs(dir: &Path) -> bool {
     statfs(dir).is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::sys::{ChildSetup, set_up_before_exec};
+
+    #[test]
+    fn process_starts_although_the_mount_point_was_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = dir.path().join("cache");
+        let mount_point = dir.path().join("criu.kdat");
+        fs::write(&cache, "features").unwrap();
+        let read_in_child = |mount: ChildMount| {
+            let mut cat = Command::new("cat");
+            let setup = ChildSetup { kernel_cache: Some(mount), ..ChildSetup::default() };
+            set_up_before_exec(&mut cat, setup);
+            cat.arg(&mount_point).output().unwrap().stdout
+        };
+
+        let mount = prepare_bind_mount(&cache, &mount_point).unwrap();
+        fs::remove_file(&mount_point).unwrap();
+        assert_eq!(read_in_child(mount), b"");
+
+        let mount = prepare_bind_mount(&cache, &mount_point).unwrap();
+        assert_eq!(read_in_child(mount), b"features");
+    }
 }

@@ -112,7 +112,7 @@ impl Criu {
     /// entered, a mount fails, or the binary can't be executed.
     pub fn start(&self, environment: CriuEnvironment) -> Result<CriuSession, CriuSessionError> {
         let mut setup = environment.setup()?;
-        setup.mounts.extend(self.cache.mount());
+        setup.kernel_cache = self.cache.prepare_mount();
         CriuSession::start(&self.program, setup)
     }
 

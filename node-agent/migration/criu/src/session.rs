@@ -182,7 +182,14 @@ impl CriuEnvironment {
         let network = self.network.map(|path| open(&path, OFlags::RDONLY)).transpose()?;
         let cgroups =
             if self.cgroups.is_empty() { None } else { Some(open_cgroup_procs(&self.cgroups)?) };
-        Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: self.mounts, jail: None })
+        Ok(ChildSetup {
+            inherit: self.inherit,
+            network,
+            cgroups,
+            mounts: self.mounts,
+            kernel_cache: None,
+            jail: None,
+        })
     }
 }
 

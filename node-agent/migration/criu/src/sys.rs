@@ -26,9 +26,11 @@ pub(crate) struct ChildSetup {
     pub(crate) network: Option<OwnedFd>,
     /// The cgroup namespace that the child process creates before exec.
     pub(crate) cgroups: Option<CgroupNamespaceSetup>,
-    /// Mounts that the child process creates in a new mount namespace. With no mounts and no
-    /// `jail`, it stays in its parent's mount namespace.
+    /// Mounts that the child process creates in a new mount namespace. With no mounts, no
+    /// `kernel_cache` and no `jail`, it stays in its parent's mount namespace.
     pub(crate) mounts: Vec<ChildMount>,
+    /// The bind mount of CRIU's kernel feature cache. It is skipped if either of its files is gone.
+    pub(crate) kernel_cache: Option<ChildMount>,
     /// The minimal root filesystem that the child process pivots into, in a new mount namespace.
     pub(crate) jail: Option<Jail>,
 }
@@ -77,7 +79,7 @@ impl ChildSetup {
             unshared?;
         }
 
-        if !self.mounts.is_empty() || self.jail.is_some() {
+        if !self.mounts.is_empty() || self.kernel_cache.is_some() || self.jail.is_some() {
             // With `MS_SLAVE`, the node's later mounts still appear here, but ours don't leak out.
             unshare(CloneFlags::CLONE_NEWNS)?;
             mount(
@@ -89,6 +91,14 @@ impl ChildSetup {
             )?;
             for child_mount in &self.mounts {
                 child_mount.create()?;
+            }
+            // Another CRIU may remove the mount point at any time. Without the cache, this one only
+            // starts more slowly.
+            if let Some(cache) = &self.kernel_cache
+                && let Err(error) = cache.create()
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                return Err(error);
             }
             if let Some(jail) = &self.jail {
                 jail.enter()?;
