@@ -161,9 +161,8 @@ impl State {
     pub(crate) fn put_workload(&mut self, mut workload: Workload) {
         let name = workload.name.clone();
         self.store_template_if_new(&workload);
-        // Only the revision's template keeps the pinned digests and secret values. A spec restored
-        // from a checkpoint arrives with such pins, so strip them, or they would carry over to
-        // later revisions.
+        // Only the revision's template is pinned to secret values. A spec restored from a
+        // checkpoint arrives with such pins, so strip them. Its image digests stay.
         workload.spec.template = workload.spec.template.without_pins();
         self.reindex_claims_and_hosts(&workload);
 
