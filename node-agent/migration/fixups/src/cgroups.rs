@@ -57,6 +57,10 @@ const PRESSURE_TRIGGER: &[u8] = b"some 200000 2000000\0";
 /// bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 256;
 
+/// Maximum number of a cgroup's controllers and extended attributes together. No real cgroup's
+/// record has this many.
+const CONTROLLERS_AND_ATTRIBUTES_MAX: usize = 255;
+
 /// A container's own cgroup and those below it, parents first. Empty unless the cgroup is delegated
 /// to the container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -271,7 +275,7 @@ impl Subgroup {
         // limit on the number of controllers and attributes just bounds the work.
         let is_valid = self.path.components().all(|part| matches!(part, Component::Normal(_)))
             && self.owners.values().flatten().all(|id| *id < dray_linux::IDS_PER_CONTAINER)
-            && self.controllers.len() + self.attributes.len() < ATTRIBUTE_BYTES_MAX
+            && self.controllers.len() + self.attributes.len() <= CONTROLLERS_AND_ATTRIBUTES_MAX
             && self.attributes.keys().all(|name| name.starts_with("user."));
         if !is_valid {
             return Err(io::ErrorKind::InvalidData.into());
