@@ -30,8 +30,7 @@ use dray_scheduler_core::apply::plan_record_volumes;
 use dray_scheduler_core::state::HeldNode;
 use dray_scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryFutureExt, TryStreamExt};
-use http_body_util::BodyExt;
+use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -200,20 +199,8 @@ impl Service<http::Request<Body>> for SessionService {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let response = self.server().call(request);
-        Box::pin(response.map_ok(|response| response.map(without_buffer_reuse)))
+        self.server().call(request)
     }
-}
-
-/// Keeps tonic from reusing its send buffer, which it never shrinks. Each session would otherwise
-/// hold on to the space of its largest assignment. tonic reuses the buffer only if no frame refers
-/// to it, so each frame is kept until the next one has been encoded.
-fn without_buffer_reuse(body: Body) -> Body {
-    let mut previous = None;
-    Body::new(body.map_frame(move |frame| {
-        drop(std::mem::replace(&mut previous, frame.data_ref().cloned()));
-        frame
-    }))
 }
 
 /// The result of registering a node.
