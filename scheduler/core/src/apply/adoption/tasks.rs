@@ -224,7 +224,11 @@ impl<'a> Adoption<'a> {
             node: Some(node.clone()),
             epoch: assigned.epoch,
             desired: assigned.desired,
-            stop_index: 0,
+            // No node has a catalog from after this entry yet, so all must confirm the stop again.
+            stop_index: match assigned.desired {
+                DesiredState::Stop => self.new.applied,
+                DesiredState::Run => 0,
+            },
             observed: assumed_status(assigned, same_instance, now_ms),
             migration: None,
             created_ms: old.map_or(now_ms, |old| old.created_ms),

@@ -10,7 +10,7 @@ use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::{CheckpointName, Epoch};
 use dray_model::secret::{PutMode, SealedValue, SecretId, SecretKind};
 use dray_model::volume::StoredVolume;
-use dray_model::{ClusterId, DesiredState, NodeName, TaskPhase};
+use dray_model::{ClusterId, DesiredState, NodeName, TaskId, TaskPhase};
 use serde_json::{Value, json};
 
 use crate::apply::plan_record_held_node;
@@ -187,6 +187,23 @@ fn current_backup_has_no_differences() {
     submit(&mut live, Op::TakeSnapshot);
     assert_eq!(resume(&mut backup, reports(&live)).unwrap(), "");
     assert_eq!((backup.tasks(), backup.workloads()), (live.tasks(), live.workloads()));
+}
+
+#[test]
+fn adopted_stop_takes_the_task_out_of_service() {
+    let mut live = start();
+    apply(&mut live, "web", 2, json!({}));
+    let mut backup = live.clone();
+    let id: TaskId = "web-0".parse().unwrap();
+    run(&mut live, Op::StopTask { task: id.clone() }).unwrap();
+    let leadership = live.identity().generation();
+    let index = live.applied();
+    live.identity_mut().record(leadership, index);
+
+    resume(&mut backup, reports(&live)).unwrap();
+
+    let task = backup.task(&id).unwrap();
+    assert_eq!((task.desired, task.stop_index), (DesiredState::Stop, backup.applied()));
 }
 
 #[test]
