@@ -355,6 +355,34 @@ fn slot_of_a_missing_node_does_not_start_empty() {
 }
 
 #[test]
+fn workload_that_only_a_missing_node_ran_does_not_start_empty() {
+    let mut live = start();
+    let mut container = with_volume();
+    container["name"] = "main".into();
+    container["image"] = "app:1".into();
+    let spec = json!({"kind": "service", "replicas": 1, "template": {"containers": [container]}});
+    let spec = serde_json::from_value(spec).unwrap();
+    let name = "db".parse().unwrap();
+    run(&mut live, Op::ApplyWorkload { name, labels: Default::default(), spec }).unwrap();
+
+    // The backup has the workload, but not the placement of its task.
+    let backup = live.clone();
+    submit(&mut live, Op::TakeSnapshot);
+    let lost = live.volumes().records().values().next().unwrap();
+
+    // The other node is either ahead of the backup or not.
+    for mut reports in [reports(&live), reports(&backup)] {
+        reports.remove(&lost.node);
+        let mut restored = backup.clone();
+        resume_with(&mut restored, reports, true).unwrap();
+
+        let adopted = restored.volume(&lost.id).unwrap();
+        assert!(adopted.used && adopted.dir == adopted.dir.for_missing());
+        assert_ne!(adopted.node, lost.node);
+    }
+}
+
+#[test]
 fn volume_whose_task_may_be_on_a_missing_node_is_not_reused() {
     let mut live = start();
     apply(&mut live, "db", 1, with_volume());

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dray_model::assignment::{Assignment, VolumeAction};
 use dray_model::volume::{PROJECT_LABEL, VolumeReplica};
-use dray_model::{Epoch, NodeName, TaskId, Volume, VolumeDir, VolumeId};
+use dray_model::{Epoch, NodeName, TaskId, Volume, VolumeDir, VolumeId, Workload};
 
 use super::Adoption;
 use super::tasks::{Claim, Claims};
@@ -55,6 +55,10 @@ impl<'a> Adoption<'a> {
         if !self.ahead_reports.is_empty() {
             self.locate_unclaimed(claims);
         }
+        // A node that hasn't reported may be ahead, even if no other is.
+        if !self.old.missing_nodes().is_empty() {
+            self.mark_empty_slots_missing(claims);
+        }
         self.adopt_replicas();
     }
 
@@ -72,9 +76,6 @@ impl<'a> Adoption<'a> {
             }
         }
 
-        if !all_reported {
-            self.mark_empty_slots_missing(claims);
-        }
         self.keep_groups_together();
     }
 
@@ -306,15 +307,15 @@ impl<'a> Adoption<'a> {
     /// missing.
     fn mark_empty_slots_missing(&mut self, claims: &Claims<'a>) {
         let now_ms = self.new.clock_ms;
-        // A volume's record needs a node, so use any that runs a task of the same workload.
-        let nodes: BTreeMap<_, _> =
-            claims.iter().map(|(id, claim)| (&id.workload, claim.node)).collect();
+        // A volume's record needs a node. Prefer one that has reported, because a task may abandon
+        // the volumes of a lost node.
+        let nodes = &self.new.nodes;
+        let reported = nodes.keys().find(|node| self.reports.contains_key(*node));
+        let Some(node) = reported.or_else(|| nodes.keys().next()).cloned() else { return };
 
-        for (name, node) in nodes {
-            let Some(workload) = self.new.workloads.get(name).cloned() else { continue };
-
-            for slot in workload.slots() {
-                let task = TaskId { workload: name.clone(), slot };
+        for workload in self.new.workloads.clone().values() {
+            for slot in slots_that_may_have_run(workload) {
+                let task = TaskId { workload: workload.name.clone(), slot };
                 if claims.contains_key(&task) || self.new.volumes.of_slot(&task).next().is_some() {
                     continue;
                 }
@@ -379,6 +380,16 @@ impl<'a> Adoption<'a> {
 
     fn reported_action(&self, node: &NodeName, dir: &VolumeDir) -> Option<&'a VolumeAction> {
         self.reports.get(node).copied()?.volumes.get(dir)
+    }
+}
+
+/// Returns the slots that the lost entries may have filled. A cron job has no slots between its
+/// runs, but a whole run may be lost.
+fn slots_that_may_have_run(workload: &Workload) -> Vec<u32> {
+    if workload.spec.cron.is_some() && !workload.deleting {
+        (0..workload.spec.replicas).collect()
+    } else {
+        workload.slots()
     }
 }
 
