@@ -10,7 +10,7 @@ use dray_model::object::backup::{BackupProgress, BackupResult, BackupRun, Backup
 use dray_model::object::{StatusEntry, StoredObject};
 use dray_model::secret::SecretId;
 use dray_model::selector::Labels;
-use dray_model::{Condition, TaskId, namespace};
+use dray_model::{Condition, NodeName, TaskId, VolumeDir, namespace};
 
 use crate::command::{Op, StatusUpdate};
 use crate::hash::digest_of;
@@ -50,6 +50,8 @@ pub struct Backup {
     pub size_bytes: u64,
     /// The time of the requested run that still lacks a backup of this task, if there is one.
     pub run_ms: Option<u64>,
+    /// The node and the directory of each volume, or `None` while the task migrates.
+    pub locations: Option<Vec<(NodeName, VolumeDir)>>,
 }
 
 impl Backup {
@@ -143,10 +145,20 @@ pub fn selected_by_schedule(state: &State, object: &StoredObject) -> Vec<Backup>
             volumes,
             last,
             run_ms: waiting_run.map(|run| run.requested_ms),
+            locations: locations(state, task),
         });
     }
 
     backups
+}
+
+fn locations(state: &State, task: &TaskId) -> Option<Vec<(NodeName, VolumeDir)>> {
+    if state.task(task).is_some_and(|task| task.migration.is_some()) {
+        return None;
+    }
+
+    let volumes = state.volumes().of_slot(task);
+    Some(volumes.map(|volume| (volume.node.clone(), volume.dir.clone())).collect())
 }
 
 /// Returns the volumes that a schedule selects by their workload's labels: for each task, their
@@ -205,10 +217,10 @@ pub fn active(state: &State) -> Vec<Backup> {
 }
 
 /// Chooses the backups to start, the longest waiting first. A repository serves one at a time,
-/// because deleting expired backups locks it.
+/// because deleting expired backups locks it. The backup of a migrating task waits.
 pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -> Vec<&'a Backup> {
-    let mut due: Vec<&Backup> =
-        active.iter().filter(|backup| backup.due_ms(now_ms) <= now_ms).collect();
+    let is_due = |backup: &&Backup| backup.locations.is_some() && backup.due_ms(now_ms) <= now_ms;
+    let mut due: Vec<&Backup> = active.iter().filter(is_due).collect();
     due.sort_by_key(|backup| backup.last.attempt_ms);
 
     let mut busy = running.to_vec();
@@ -228,12 +240,15 @@ pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -
 /// status. The operation also removes the status of tasks that the schedule no longer selects.
 ///
 /// Returns `None` if the schedule, its secret or the volumes have changed since the backup began.
+/// Also returns `None` for a failure that a migration of the volumes may have caused. The backup
+/// then stays due, and is repeated on their new node.
 pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op> {
     let object = state.objects().get(&backup.schedule)?;
     let task = backup.task.to_string();
     let selected = selected_by_schedule(state, object);
     // `inputs` is a digest of the schedule, its secret and the task's volumes.
-    if !selected.iter().any(|current| current.inputs == backup.inputs) {
+    let latest = selected.iter().find(|current| current.inputs == backup.inputs)?;
+    if result.error.is_some() && latest.locations != backup.locations {
         return None;
     }
 
@@ -322,12 +337,13 @@ pub fn condition(spec: &BackupScheduleSpec, backups: &[Backup], now_ms: u64) -> 
 mod tests {
     use std::time::Duration;
 
+    use dray_model::Volume;
     use dray_model::object::{ObjectDefinition, ObjectSpec};
     use dray_model::secret::{PutMode, SecretKind};
 
     use super::*;
     use crate::command::{ImportedVolume, SecretWrite};
-    use crate::testing::{cluster, run};
+    use crate::testing::{cluster, join, run};
     use crate::{Change, Refusal};
 
     const MINUTE: u64 = 60_000;
@@ -348,6 +364,7 @@ mod tests {
             may_create: false,
             size_bytes: 0,
             run_ms: None,
+            locations: Some(Vec::new()),
             inputs: 1,
             last: BackupResult {
                 inputs: 1,
@@ -488,6 +505,32 @@ mod tests {
 
         add_volume(&mut state, "later-0");
         check_run(&state, "Completed", 0);
+    }
+
+    #[test]
+    fn backup_that_fails_because_its_volume_has_moved_is_repeated() {
+        let (mut state, request) = with_suspended_schedule();
+        add_volume(&mut state, "db-0");
+        run(&mut state, request).unwrap();
+        let started = check_run(&state, "Pending", 1).remove(0);
+
+        join(&mut state, 2);
+        let volume = state.volumes().of_slot(&started.task).next().unwrap().clone();
+        state.put_volume(Volume { node: "node-2".parse().unwrap(), ..volume });
+
+        let failed = BackupResult { error: Some("gone".into()), ..Default::default() };
+        assert!(record(&state, &started, failed).is_none());
+        assert!(record(&state, &started, BackupResult::default()).is_some());
+
+        let repeated = check_run(&state, "Pending", 1).remove(0);
+        finish(&mut state, &repeated, Some("no"));
+        check_run(&state, "Failed", 0);
+    }
+
+    #[test]
+    fn backup_waits_for_a_migration() {
+        let migrating = [Backup { locations: None, ..backup("db-0", "/a") }];
+        assert!(to_start(&migrating, &[], 999 * MINUTE).is_empty());
     }
 
     #[test]
