@@ -50,6 +50,8 @@ pub struct Instance {
     /// Number of consecutive container exits without a stable run. Determines the restart backoff.
     pub consecutive_exits: u32,
     pub last_exit: Option<Exit>,
+    /// The main container's exit, while its sidecars are being stopped.
+    pub main_exit: Option<Exit>,
     /// Human-readable reason why the task isn't running.
     pub message: String,
     /// The live migration that this task takes part in, with this node as source or target.
@@ -133,7 +135,8 @@ pub enum InstanceStage {
     /// The container's image, root file system, network and process are being set up.
     Starting,
     Running,
-    /// The container has been sent its stop signal and is killed after the grace period.
+    /// The container, or the sidecars of one that has exited, have been sent their stop signal and
+    /// are killed after the grace period.
     Stopping,
     /// The container has exited. Its directories still exist.
     Exited,
@@ -182,6 +185,7 @@ impl Instance {
             restarts: 0,
             consecutive_exits: 0,
             last_exit: None,
+            main_exit: None,
             message: String::new(),
             migration: None,
             capture: None,
@@ -239,9 +243,14 @@ impl Instance {
         let may_retry = policy.retries.is_none_or(|most| self.restart_count(task) < most);
         // An exit during a restore doesn't count as an exit of the task.
         self.needs_restore(task)
-            || self.last_exit.is_none_or(|exit| {
+            || self.latest_exit().is_none_or(|exit| {
                 may_retry && should_restart(policy, &exit, self.health.is_unhealthy())
             })
+    }
+
+    /// Returns the main container's latest exit, even if its sidecars are still being stopped.
+    pub(crate) fn latest_exit(&self) -> Option<Exit> {
+        self.main_exit.or(self.last_exit)
     }
 
     /// Returns the restart count. A restarted agent has lost its own count, so the scheduler's is
@@ -310,6 +319,7 @@ impl ObservedState {
                 mark_failed(instance, message, now_ms);
             }
             InstanceEvent::InitFailed(cause) => record_init_failure(instance, &cause, now_ms),
+            InstanceEvent::MainExited { exit } => instance.main_exit = Some(exit),
             InstanceEvent::Exited { exit, stable, reason } => {
                 record_exit(instance, exit, stable, reason, now_ms)
             }
@@ -319,7 +329,10 @@ impl ObservedState {
             // The instance has left `Stopping`, for example because the container has exited in the
             // meantime, so the failure no longer matters.
             InstanceEvent::StopFailed { .. } => {}
-            InstanceEvent::Removed => drop(self.instances.remove(id)),
+            InstanceEvent::Removed => {
+                self.instances.remove(id);
+                return;
+            }
             InstanceEvent::RemoveFailed { message } => mark_failed(instance, message, now_ms),
 
             // Changes that leave the stage alone.
@@ -381,6 +394,12 @@ impl ObservedState {
             InstanceEvent::Filling => instance.filling_memory = true,
             InstanceEvent::Filled => instance.filling_memory = false,
         }
+
+        // An instance doesn't run without its main container. If a worker was busy with it at the
+        // exit, this applies once that worker has reported.
+        if instance.stage == InstanceStage::Running && instance.main_exit.is_some() {
+            instance.enter(InstanceStage::Stopping, now_ms);
+        }
     }
 }
 
@@ -433,6 +452,7 @@ fn record_exit(
     now_ms: u64,
 ) {
     instance.last_exit = Some(exit);
+    instance.main_exit = None;
     instance.exited = true;
     // An exited container has no memory left to fill in.
     instance.filling_memory = false;

@@ -13,6 +13,7 @@ use dray_model::migration::{MigrationPhase, MigrationStats, Milestone, Side};
 use dray_model::task::{DesiredState, Migratability, TaskPhase, TransferPhase};
 
 use crate::health::HealthStatus;
+use crate::multi_container::describe_exit;
 use crate::observed::{Instance, InstanceStage, LocalMigration, ObservedState, PauseState};
 
 /// The node's current status reports for its tasks, migrations and checkpoints.
@@ -177,7 +178,10 @@ fn instance_report(task: &TaskAssignment, instance: &Instance) -> TaskReport {
             None => message(instance),
         },
         restarts: instance.restart_count(task),
-        last_exit: instance.last_exit,
+        last_exit: instance.latest_exit(),
+        is_finishing: instance.stage == InstanceStage::Stopping
+            && instance.main_exit.is_some()
+            && !instance.needs_restart(task),
         since_ms: instance.since_ms,
         paused,
         unready: unready_reason.is_some(),
@@ -208,6 +212,7 @@ fn report_without_instance(task: &TaskAssignment) -> TaskReport {
         message: String::new(),
         restarts: task.restarts,
         last_exit: None,
+        is_finishing: false,
         since_ms: 0,
         paused: false,
         unready: false,
@@ -254,6 +259,10 @@ fn message(instance: &Instance) -> String {
         (instance.stage, &instance.health)
     {
         return reason.clone();
+    }
+
+    if let (InstanceStage::Stopping, Some(exit)) = (instance.stage, &instance.main_exit) {
+        return format!("{}; stopping the sidecars", describe_exit(exit));
     }
 
     instance.message.clone()

@@ -56,9 +56,9 @@ impl ContainerRun {
         Ok(ContainerRun { lifecycle, member, id, is_multi_container, shim })
     }
 
-    /// Stops the sidecars of a main container that has exited, unless they are to keep running
-    /// while it restarts.
-    pub(super) fn main_exited(&self, exit: &Exit) {
+    /// Decides whether the sidecars of a main container that has exited keep running while it
+    /// restarts. Returns whether there are sidecars to stop instead.
+    pub(super) fn main_exited(&self, exit: &Exit) -> bool {
         let machine = &self.lifecycle.machine;
         let survive = self.is_multi_container
             && exit_cause(machine, &self.id).is_none()
@@ -73,10 +73,12 @@ impl ContainerRun {
 
         if survive {
             self.lifecycle.with_surviving_sidecars.put(&self.id, ());
-        } else {
-            self.lifecycle.with_surviving_sidecars.take(&self.id);
-            self.stop_sidecars();
+            return false;
         }
+
+        self.lifecycle.with_surviving_sidecars.take(&self.id);
+        // The first container is the main one.
+        self.is_current() && !active_containers(machine, &self.id).is_ok_and(|all| all.len() == 1)
     }
 
     /// Reports to the node actor that post-copy is complete, unless another container of the task
@@ -310,7 +312,7 @@ impl ContainerRun {
                 == self.shim
     }
 
-    fn send_event(&self, event: InstanceEvent) {
+    pub(super) fn send_event(&self, event: InstanceEvent) {
         Handle::current().block_on(self.lifecycle.node.send_event(&self.id, event));
     }
 }

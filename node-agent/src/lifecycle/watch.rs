@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::backoff::is_stable;
 use dray_host::clock::unix_ms;
+use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::task::Exit;
 use dray_runtime::{
@@ -56,15 +57,39 @@ pub(crate) fn watch_after(
             return;
         }
 
-        let (main_exit, _) = &ended;
-        run.main_exited(main_exit);
-        let ended = sync_writes_if_complete(&lifecycle, &id, ended);
-        let (exit, reason) = task_exit(&lifecycle.machine, &id, ended);
-        let stable = ran_long_enough_to_reset_backoff(&lifecycle, &id);
-        Handle::current().block_on(
-            lifecycle.node.send_event(&id, InstanceEvent::Exited { exit, stable, reason }),
-        );
+        report_exit(run, &id, ended);
     })
+}
+
+/// Reports the exit of a task's main container, and then that of the whole task.
+fn report_exit(run: &ContainerRun, id: &InstanceId, mut main: ExitInfo) {
+    let lifecycle = &run.lifecycle;
+    let machine = &lifecycle.machine;
+    let has_sidecars_to_stop = run.main_exited(&main.0);
+
+    // Nothing is reported about a task that is no longer assigned, so it needs no sync.
+    let task = lifecycle.node.task(id).ok();
+    let to_sync = task.filter(|task| needs_output_sync(machine, id, Some(task), &main.0));
+    if let Some(task) = &to_sync {
+        main = sync_or_fail(lifecycle, id, task, main);
+    }
+
+    // The sidecars may take their whole grace period. The exit is synced and reported first, or a
+    // failure of the node in that time would run a completed task again.
+    if has_sidecars_to_stop {
+        let (exit, _) = task_exit(machine, id, main.clone());
+        run.send_event(InstanceEvent::MainExited { exit });
+        run.stop_sidecars();
+
+        // The sidecars may have written more while they stopped.
+        if let Some(task) = &to_sync {
+            main = sync_or_fail(lifecycle, id, task, main);
+        }
+    }
+
+    let (exit, reason) = task_exit(machine, id, main);
+    let stable = ran_long_enough_to_reset_backoff(lifecycle, id);
+    run.send_event(InstanceEvent::Exited { exit, stable, reason });
 }
 
 /// Spawns the thread that reads the events of one container's shim and calls `on_exit` when the
@@ -211,16 +236,15 @@ pub(crate) fn exit_info(exit: Option<ShimExit>) -> ExitInfo {
     exit.map_or((sigkill_exit(), None), |exit| (model_exit(&exit), exit.error))
 }
 
-/// Syncs a task's writes if the exit of its main container completes it. Returns that exit, or a
-/// failure if the outcome of the sync can't be recorded.
-fn sync_writes_if_complete(lifecycle: &Lifecycle, id: &InstanceId, main: ExitInfo) -> ExitInfo {
-    // Nothing is reported about a task that is no longer assigned.
-    let Ok(task) = lifecycle.node.task(id) else { return main };
-    if !needs_output_sync(&lifecycle.machine, id, Some(&task), &main.0) {
-        return main;
-    }
-
-    match Handle::current().block_on(sync_output(lifecycle, id, Some(&task))) {
+/// Syncs the writes of a task that the exit of its main container completes. Returns that exit, or
+/// a failure if the outcome of the sync can't be recorded.
+fn sync_or_fail(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    main: ExitInfo,
+) -> ExitInfo {
+    match Handle::current().block_on(sync_output(lifecycle, id, Some(task))) {
         Ok(()) => main,
         Err(error) => {
             (sigkill_exit(), Some(format!("failed to sync the task's writes: {error:#}")))

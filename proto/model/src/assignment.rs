@@ -411,6 +411,10 @@ pub struct TaskReport {
     /// How the task's container last exited.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub last_exit: Option<Exit>,
+    /// Whether the main container has exited permanently, and the task is `Stopping` only until its
+    /// sidecars have exited too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_finishing: bool,
     /// When the task entered its phase, in Unix milliseconds.
     pub since_ms: u64,
     /// Whether the task is running but not ready.
@@ -442,6 +446,7 @@ impl TaskReport {
             message: String::new(),
             restarts: 0,
             last_exit: None,
+            is_finishing: false,
             since_ms,
             unready: false,
             containers: Vec::new(),

@@ -92,6 +92,10 @@ pub struct TaskStatus {
     pub restarts: u32,
     /// How the task's container last exited.
     pub last_exit: Option<Exit>,
+    /// Whether the main container has exited permanently, and the task is `Stopping` only until its
+    /// sidecars have exited too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_finishing: bool,
     /// Whether the task is running but not ready; `message` gives the reason. See
     /// [`crate::health`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -49,7 +49,8 @@ use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
 use dray_model::workload::WorkloadSettings;
 use dray_model::{
-    Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload,
+    Checkpoint, DesiredState, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId,
+    Workload,
 };
 pub use epochs::{EpochGrant, EpochGrants};
 pub use events::EventLog;
@@ -398,6 +399,21 @@ impl State {
     /// lost.
     pub fn has_exited(&self, task: &Task) -> bool {
         task.observed.phase == TaskPhase::Exited && task.restore.is_none()
+    }
+
+    /// Whether a task [has exited](Self::has_exited), except for sidecars that are being stopped.
+    pub fn is_finishing(&self, task: &Task) -> bool {
+        task.observed.is_finishing
+            && task.observed.phase == TaskPhase::Stopping
+            && task.desired == DesiredState::Run
+            && task.restore.is_none()
+    }
+
+    /// Whether a task [is done](Self::is_done), or will be once its sidecars have stopped.
+    pub fn is_done_or_finishing(&self, task: &Task) -> bool {
+        let workload = self.workload(&task.id.workload);
+        let is_current = workload.is_some_and(|workload| workload.revision == task.revision);
+        is_current && (self.has_exited(task) || self.is_finishing(task))
     }
 
     /// Whether a task has exited permanently at its workload's current revision.

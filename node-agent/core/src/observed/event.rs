@@ -28,6 +28,9 @@ pub enum InstanceEvent {
     StartFailed { message: String },
     /// An init container failed. Counts as an exit of the task.
     InitFailed(ExitCause),
+    /// The main container exited, and its sidecars are being stopped. [`InstanceEvent::Exited`]
+    /// follows once they have exited too.
+    MainExited { exit: Exit },
     /// The container exited.
     Exited {
         exit: Exit,

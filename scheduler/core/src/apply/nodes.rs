@@ -97,6 +97,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
 
     set_silent(state, &name, false);
     if has_rebooted {
+        mark_finishing_as_exited(state, &name);
         restore_checkpoints_after_reboot(state, &name);
         record_reboot(state, &old);
         resync_replicas_on(state, &name);
@@ -292,6 +293,8 @@ pub(super) fn set_off(state: &mut State, name: &NodeName) {
 
 /// Sets the phase of a lost node's tasks to `Unknown`, except for tasks that had already stopped.
 fn mark_unknown(state: &mut State, name: &NodeName) {
+    mark_finishing_as_exited(state, name);
+
     let now_ms = state.clock_ms();
     let live = state.tasks_on(name).filter(|task| !has_stopped(task));
     let ids: Vec<TaskId> = live.map(|task| task.id.clone()).collect();
@@ -301,6 +304,28 @@ fn mark_unknown(state: &mut State, name: &NodeName) {
             task.observed.since_ms = now_ms;
             task.observed.message = format!("{name} is lost");
         });
+    }
+}
+
+/// Completes the tasks of a lost or rebooted node that were only waiting for their sidecars to
+/// stop, so that they don't run again.
+fn mark_finishing_as_exited(state: &mut State, name: &NodeName) {
+    let now_ms = state.clock_ms();
+    let finishing = state.tasks_on(name).filter(|task| state.is_finishing(task));
+    let ids: Vec<TaskId> = finishing.map(|task| task.id.clone()).collect();
+    for id in ids {
+        state.edit_task(&id, |task| {
+            task.observed.phase = TaskPhase::Exited;
+            task.observed.since_ms = now_ms;
+            task.observed.is_finishing = false;
+            task.observed.message.clear();
+            for container in &mut task.observed.containers {
+                container.running = false;
+                container.ready = false;
+            }
+        });
+        super::volumes::mark_used_if_started(state, &id);
+        state.info(&id, "Exited", format!("{name} went down while the sidecars were stopping"));
     }
 }
 

@@ -114,6 +114,7 @@ fn reported_status(task: &Task, report: &TaskReport) -> TaskStatus {
         message: report.message.clone(),
         restarts: report.restarts,
         last_exit: report.last_exit,
+        is_finishing: report.is_finishing,
         paused: report.paused,
         unready: report.unready && report.phase == TaskPhase::Running,
         containers: report.containers.clone(),
@@ -184,5 +185,71 @@ fn record_phase_event(state: &mut State, node: &NodeName, report: &TaskReport) {
         | TaskPhase::Exited
         | TaskPhase::Stopped
         | TaskPhase::Unknown => state.info(&report.task, &reason, message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dray_model::ids::TaskId;
+
+    use super::*;
+    use crate::command::{ImportedImage, Op};
+    use crate::place::{ClusterSnapshot, plan_drain};
+    use crate::testing::{cluster, node_info, run, workload_spec};
+
+    /// Returns a cluster whose only task has finished, except that its sidecars are stopping.
+    fn with_finishing_task() -> (State, TaskId, NodeName) {
+        let mut state = cluster(2);
+        let id: TaskId = "web-0".parse().unwrap();
+        let node: NodeName = "node-1".parse().unwrap();
+        let image = ImportedImage {
+            node: node.clone(),
+            reference: "web:1".into(),
+            digest: "sha256:a".into(),
+            size_bytes: 1,
+            charge: None,
+        };
+        let name = id.workload.clone();
+        for op in [
+            Op::ImportImage(image),
+            Op::ApplyWorkload { name, labels: Default::default(), spec: workload_spec().into() },
+            Op::CreateTask { workload: id.workload.clone(), slot: 0 },
+            Op::Place { task: id.clone(), node: node.clone() },
+        ] {
+            run(&mut state, op).unwrap();
+        }
+
+        let epoch = state.task(&id).unwrap().epoch;
+        let stopping = TaskReport::new(id.clone(), epoch, TaskPhase::Stopping, 1);
+        let tasks = vec![TaskReport { is_finishing: true, ..stopping }];
+        let empty = NodeReport::empty(node.clone(), state.session(&node).unwrap());
+        run(&mut state, Op::Report(NodeReport { tasks, ..empty })).unwrap();
+
+        (state, id, node)
+    }
+
+    #[test]
+    fn finishing_task_does_not_run_again_after_its_node_fails() {
+        let (state, id, node) = with_finishing_task();
+        let mut info = Box::new(node_info(1, 1024));
+        info.boot_id = "boot-2".into();
+        let reboot = Op::RegisterNode { name: node.clone(), info };
+        let loss = Op::MarkNodeLost { node: node.clone(), session: state.session(&node).unwrap() };
+
+        for failure in [reboot, loss] {
+            let mut state = state.clone();
+            run(&mut state, failure).unwrap();
+            assert!(state.is_done(state.task(&id).unwrap()));
+        }
+    }
+
+    #[test]
+    fn drain_waits_for_a_finishing_task_and_nothing_stops_it() {
+        let (mut state, id, node) = with_finishing_task();
+
+        let plan = plan_drain(ClusterSnapshot::new(&state), &node);
+        assert!(plan.blocked.is_empty() && plan.leaving.contains(&id));
+
+        assert!(run(&mut state, Op::StopTask { task: id }).is_err());
     }
 }

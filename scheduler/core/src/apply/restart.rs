@@ -37,7 +37,7 @@ fn find_blocker(state: &State, task: &Task) -> Option<RestartBlocker> {
         return Some(RestartBlocker::Unwanted);
     };
 
-    if workload.is_finished() || (workload.spec.kind.is_job() && state.is_done(task)) {
+    if workload.is_finished() || (workload.spec.kind.is_job() && state.is_done_or_finishing(task)) {
         return Some(RestartBlocker::Finished { workload: workload.name.clone() });
     }
     if !workload.wants(task.id.slot) {

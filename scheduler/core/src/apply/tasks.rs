@@ -160,7 +160,7 @@ fn describe_placement(placed: &Task, node: &NodeName) -> String {
 /// Stops a task at the planner's request. Refused if the task has completed in the meantime: a
 /// stopped task is rescheduled, so it would run again.
 pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> OpResult {
-    if state.is_wanted(id) && state.is_done(state.require_task(id)?) {
+    if state.is_wanted(id) && state.is_done_or_finishing(state.require_task(id)?) {
         return Err(stale_assumption(format!("task {id} has not completed")));
     }
     stop(state, id)

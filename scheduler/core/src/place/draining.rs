@@ -362,9 +362,9 @@ fn is_transient(state: &State, task: &Task, refusal: &Refusal) -> bool {
 
     // A task that never migrates is refused for that reason first.
     let is_stopping =
-        task.desired == DesiredState::Stop && state.node_of(task).is_some_and(Node::is_ready);
+        task.desired == DesiredState::Stop || task.observed.phase == TaskPhase::Stopping;
     is_busy
-        || is_stopping
+        || (is_stopping && state.node_of(task).is_some_and(Node::is_ready))
         || (matches!(refusal, Refusal::NoTarget { .. }) && is_being_cleaned_up(state, task))
 }
 

@@ -188,7 +188,8 @@ pub(crate) fn relieving<'a>(
 
     let present = state
         .tasks_on(&node.name)
-        .filter(|task| task.desired == DesiredState::Run && !has_stopped(task));
+        .filter(|task| task.desired == DesiredState::Run && !has_stopped(task))
+        .filter(|task| !state.is_finishing(task));
     let mut tasks: Vec<_> = present.filter(|task| frees(state.claim(task)) > 0).collect();
     tasks.sort_by_cached_key(|task| {
         let freed = frees(state.claim(task));

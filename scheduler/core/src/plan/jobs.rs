@@ -46,7 +46,7 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     // A failure names a task, so a missed deadline is blamed on the first unfinished one. Without
     // an unfinished task, the deadline doesn't fail the run.
     if run_failure.is_none()
-        && let Some(unfinished) = tasks.iter().find(|task| !state.is_done(task))
+        && let Some(unfinished) = tasks.iter().find(|task| !state.is_done_or_finishing(task))
         && let Some(reason) = deadline_failure(workload, run, now_ms)
     {
         run_failure = Some(failure(&unfinished.id, reason));

@@ -1,5 +1,8 @@
 //! Sidecars restart while their task keeps running.
 
+use dray_model::spec::RestartMode;
+use dray_model::task::TaskPhase;
+
 use super::*;
 use crate::multi_container::SidecarNeed;
 use crate::observed::probe_targets;
@@ -60,4 +63,47 @@ fn sidecar_restart_is_canceled_before_removal() {
     assert_eq!(node.step(&nothing), []);
     node.observe("redis-0@1", InstanceEvent::SidecarHandled);
     assert_eq!(node.step(&nothing), [InstanceAction::Remove]);
+}
+
+fn main_exit(code: i32) -> InstanceEvent {
+    let exit = Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
+    InstanceEvent::MainExited { exit }
+}
+
+#[test]
+fn main_exit_is_reported_while_sidecars_stop() {
+    let mut job = task(1, DesiredState::Run);
+    let mut template = template();
+    template.restart.mode = RestartMode::OnFailure;
+    job.template = template.into();
+    let assigned = assignment(&[job], &[]);
+    let report = |node: &TestNode| {
+        StatusReports::new(&assigned, &node.observed).tasks.into_values().next().unwrap()
+    };
+
+    for (code, is_finishing, end) in [(0, true, TaskPhase::Exited), (1, false, TaskPhase::BackOff)]
+    {
+        let mut node = needing(SidecarNeed::StartAt(0));
+        node.observe("redis-0@1", main_exit(code));
+        assert_eq!(node.step(&migrating()), []);
+
+        let stopping = report(&node);
+        assert_eq!((stopping.phase, stopping.is_finishing), (TaskPhase::Stopping, is_finishing));
+        assert_eq!(stopping.last_exit.map(|exit| exit.code), Some(code));
+
+        node.observe("redis-0@1", exit(code));
+        let exited = report(&node);
+        assert_eq!((exited.phase, exited.is_finishing), (end, false));
+    }
+}
+
+#[test]
+fn main_exit_during_a_migration_is_not_forgotten() {
+    let mut node = needing(SidecarNeed::StartAt(u64::MAX));
+    assert!(matches!(node.step(&migrating())[..], [InstanceAction::Send(_)]));
+    node.observe("redis-0@1", main_exit(0));
+    node.observe("redis-0@1", send_failed("no such process", false));
+
+    let instance = node.observed.instances.values().next().unwrap();
+    assert_eq!(instance.stage, InstanceStage::Stopping);
 }
