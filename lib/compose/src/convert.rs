@@ -26,7 +26,9 @@ use crate::inputs::Inputs;
 use crate::node::{Node, Result, suggestion};
 use crate::read::{MergedProject, merge};
 use crate::report::Diagnostics;
-use crate::{DependencyCondition, ImageBuild, Manifest, PROJECT_LABEL, Project, Workload};
+use crate::{
+    DependencyCondition, External, ImageBuild, Manifest, PROJECT_LABEL, Project, Workload,
+};
 
 /// Maximum length of the name of a cluster object, such as a workload, secret or config.
 const NAME_MAX: usize = 52;
@@ -38,7 +40,7 @@ struct Context<'a> {
     inputs: &'a Inputs<'a>,
     report: &'a mut Diagnostics,
     objects: BTreeMap<(DataKind, String), Node>,
-    external: Vec<Manifest>,
+    external: Vec<External>,
     builds: Vec<ImageBuild>,
 }
 

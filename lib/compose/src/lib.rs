@@ -71,9 +71,8 @@ pub struct Project {
     pub secrets: Vec<Manifest>,
     /// The Configs that the workloads use.
     pub configs: Vec<Manifest>,
-    /// The `external` Secrets and Configs, which must exist in the namespace. They have only a kind
-    /// and a name.
-    pub external: Vec<Manifest>,
+    /// The `external` Secrets and Configs, which must exist in the namespace.
+    pub external: Vec<External>,
     /// The workloads, in dependency order.
     pub workloads: Vec<Workload>,
     /// Names of the workloads that belong only to inactive Compose profiles.
@@ -82,6 +81,15 @@ pub struct Project {
     pub builds: Vec<ImageBuild>,
     /// Warnings about Compose settings that are ignored or behave differently than in Docker.
     pub warnings: Vec<Diagnostic>,
+}
+
+/// A Secret or Config that the user creates outside of the project.
+#[derive(Debug)]
+pub struct External {
+    /// Has only a kind and a name.
+    pub manifest: Manifest,
+    /// The key whose value the services mount.
+    pub key: String,
 }
 
 /// A workload manifest and its dependencies.

@@ -199,8 +199,12 @@ fn a_project_is_a_namespace() {
     );
     assert_eq!(metadata(&project.secrets[0]), json!({"name": "a-env", "namespace": "p"}));
 
-    let external: Vec<_> = project.external.iter().map(|one| (one.kind(), one.name())).collect();
-    assert_eq!(external, [("Secret", "my-key")]);
+    let external: Vec<_> = project
+        .external
+        .iter()
+        .map(|one| (one.manifest.kind(), one.manifest.name(), one.key.as_str()))
+        .collect();
+    assert_eq!(external, [("Secret", "my-key", "My_Key")]);
     assert_eq!(project.builds[0].image, "p-b:latest");
 }
 

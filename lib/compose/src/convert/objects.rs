@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::{Context, Service, copy_fields, document, is_external, sanitize_name, units};
-use crate::Manifest;
 use crate::limits::ITEMS_MAX;
 use crate::node::{Node, Result, choice, resolve_path};
 use crate::read::dotenv;
+use crate::{External, Manifest};
 
 /// Maximum size of a Secret or Config.
 pub(super) const OBJECT_BYTES_MAX: usize = 512 << 10;
@@ -180,15 +180,19 @@ fn record_external(
     // `external.name` is the older spelling of `name`.
     let name = definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
     let object = sanitize_name(name);
+    let key = key_for(name);
 
     let kind = kind.manifest_kind();
-    let is_recorded =
-        cx.external.iter().any(|known| known.kind() == kind && known.name() == object);
+    let is_recorded = cx
+        .external
+        .iter()
+        .any(|known| known.manifest.kind() == kind && known.manifest.name() == object);
     if !is_recorded {
-        cx.external.push(Manifest(document(definition, kind, &object, &cx.merged.name)));
+        let manifest = Manifest(document(definition, kind, &object, &cx.merged.name));
+        cx.external.push(External { manifest, key: key.clone() });
     }
 
-    Ok(format!("{object}/{}", key_for(name)))
+    Ok(format!("{object}/{key}"))
 }
 
 /// Converts a Compose service's `env_file` and `environment` to the container's `env`. Values that

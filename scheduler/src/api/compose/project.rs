@@ -2,7 +2,7 @@
 //! files.
 
 use dray_api::manifest::{self, CheckedWorkload, DOCUMENTS_MAX, Definition};
-use dray_compose::{Manifest, PROJECT_LABEL, Project};
+use dray_compose::{External, Manifest, PROJECT_LABEL, Project};
 use dray_model::image::normalized;
 use dray_model::object::key;
 use dray_model::secret::{SecretId, SecretKind};
@@ -129,18 +129,18 @@ impl CheckedProject {
         let defined: Vec<Change> = self.items.iter().map(Item::change).collect();
 
         let mut violations = Vec::new();
-        for external in &self.converted.external {
-            let name = external.name();
+        for External { manifest, key } in &self.converted.external {
+            let name = manifest.name();
             let kind =
-                if external.kind() == "Config" { SecretKind::Config } else { SecretKind::Secret };
+                if manifest.kind() == "Config" { SecretKind::Config } else { SecretKind::Secret };
             let id = SecretId { kind, name: namespace::qualify(name, project) };
             if state.secret(&id).is_none() && !defined.contains(&Change::Secret(Box::new(id))) {
                 let problem = format!(
                     "an external {kind} must be in the project's namespace, and {project} has no \
                      {name}; run {first_step}`clusterctl -n {project} {kind} create {name} \
-                     --from-stdin KEY`"
+                     --from-stdin {key}`"
                 );
-                violations.push(violation(external.origin(WHOLE_MANIFEST), &problem));
+                violations.push(violation(manifest.origin(WHOLE_MANIFEST), &problem));
             }
         }
 

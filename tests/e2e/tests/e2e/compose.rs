@@ -161,7 +161,7 @@ fn check_invalid_files(cluster: &Cluster) -> Result<()> {
         ("b: {image: 'app:1', mem_limit: 1k}", "services.b.mem_limit: "),
         ("b: {image: 'app:1', ports: ['28102:80']}", "services.b.ports[0]: "),
         ("own: {image: 'app:1'}", "does not belong to this project"),
-        ("b: {image: 'app:1', secrets: [s]}", "must be in the project's namespace"),
+        ("b: {image: 'app:1', secrets: [s]}", "-n photos secret create s --from-stdin s`"),
     ] {
         let secrets = "secrets: {s: {external: true}}";
         let file = format!("{{services: {{\n  a: {{image: 'app:1'}},\n  {service}}}, {secrets}}}");
