@@ -27,22 +27,28 @@ const REQUIRED: [(&str, &[&str]); 4] = [
     ("azure:", &["AZURE_ACCOUNT_KEY", "AZURE_ACCOUNT_SAS"]),
 ];
 
-/// Converts a secret to restic's environment. Fails if it has a key that isn't allowed, or lacks
-/// one that the repository at `location` needs.
+/// Converts the secret `name` to restic's environment. Fails if it has a key that isn't allowed, or
+/// lacks one that the repository at `location` needs.
 pub(crate) fn from_secret(
     location: &str,
+    name: &str,
     secret: BTreeMap<String, Vec<u8>>,
 ) -> Result<Environment, BackupError> {
     let mut variables = Environment::new();
     for (key, value) in secret {
-        let text = parse_variable(&key, value).map_err(BackupError::Usage)?;
+        let text = parse_variable(name, &key, value).map_err(BackupError::Usage)?;
         variables.insert(key, text);
     }
 
     let is_set = |key: &&str| variables.get(*key).is_some_and(|value| !value.is_empty());
     for (prefix, alternatives) in REQUIRED {
         if location.starts_with(prefix) && !alternatives.iter().any(is_set) {
-            let problem = format!("the secret needs the key {}", alternatives.join(" or "));
+            let problem = format!(
+                "the secret needs the key {}; add it with `clusterctl secret set {name} \
+                 --from-stdin {}`",
+                alternatives.join(" or "),
+                alternatives[0]
+            );
             return Err(BackupError::Usage(problem));
         }
     }
@@ -50,16 +56,22 @@ pub(crate) fn from_secret(
     Ok(variables)
 }
 
-/// Checks one entry of a secret, and returns its value as text.
-fn parse_variable(key: &str, value: Vec<u8>) -> Result<String, String> {
+/// Checks one entry of the secret `name`, and returns its value as text.
+fn parse_variable(name: &str, key: &str, value: Vec<u8>) -> Result<String, String> {
     if !ALLOWED.split(' ').any(|allowed| allowed == key) {
         return Err(format!(
-            "the secret's key {key} is not allowed for backups; remove it (see docs/data.md)"
+            "the secret's key {key} is not allowed for backups (see docs/data.md); put all keys \
+             that must stay, including RESTIC_PASSWORD, into a file, and run `clusterctl secret \
+             set {name} --replace --from-env-file FILE`"
         ));
     }
 
-    let text =
-        String::from_utf8(value).map_err(|_| format!("the secret's key {key} must be text"))?;
+    let text = String::from_utf8(value).map_err(|_| {
+        format!(
+            "the secret's key {key} must be text; change it with `clusterctl secret set {name} \
+             --from-stdin {key}`"
+        )
+    })?;
     // restic ignores the line break at the end of a password file, too.
     Ok(text.trim().to_owned())
 }
@@ -115,6 +127,7 @@ mod tests {
     fn environment(location: &str, keys: &[&str]) -> Result<Environment, BackupError> {
         from_secret(
             location,
+            "backup.shop",
             keys.iter().map(|key| ((*key).to_owned(), b"hunter2\n".to_vec())).collect(),
         )
     }
@@ -134,6 +147,15 @@ mod tests {
 
         let fine = environment("/b/a", &["RESTIC_PASSWORD"]).unwrap();
         assert_eq!(redact("bad key hunter2.", &fine), "bad key ***.");
+    }
+
+    #[test]
+    fn errors_say_how_to_change_the_secret() {
+        let missing = environment("s3:host/b", &["RESTIC_PASSWORD"]).unwrap_err().to_string();
+        assert!(missing.contains("set backup.shop --from-stdin AWS_ACCESS_KEY_ID`"), "{missing}");
+
+        let surplus = environment("/b/a", &["RESTIC_PASSWORD", "PATH"]).unwrap_err().to_string();
+        assert!(surplus.contains("set backup.shop --replace"), "{surplus}");
     }
 
     #[test]

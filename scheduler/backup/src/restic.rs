@@ -66,13 +66,14 @@ impl Repository {
     /// Fails if the secret has the wrong keys, or if the repository is a directory outside `dirs`.
     pub fn confined(
         location: &str,
+        secret_name: &str,
         secret: BTreeMap<String, Vec<u8>>,
         dirs: &[PathBuf],
     ) -> Result<Repository> {
         environment::check_directory(location, dirs)?;
         Ok(Repository {
             location: location.into(),
-            secret: environment::from_secret(location, secret)?,
+            secret: environment::from_secret(location, secret_name, secret)?,
         })
     }
 
@@ -309,7 +310,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let secret = [("RESTIC_PASSWORD".into(), b"hunter2".to_vec())].into();
         let location = format!("{}/repository", dir.path().display());
-        let repository = Repository::confined(&location, secret, &[dir.path().into()]).unwrap();
+        let repository =
+            Repository::confined(&location, "backup", secret, &[dir.path().into()]).unwrap();
         assert!(matches!(repository.open(false).await, Err(BackupError::NoRepository { .. })));
         repository.open(true).await.unwrap();
 

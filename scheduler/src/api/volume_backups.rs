@@ -87,7 +87,8 @@ impl Api {
     ) -> anyhow::Result<Repository> {
         let sealed = &state.secret(secret).context("the secret was deleted")?.values;
         let entries = self.cluster.vault().open(secret, sealed)?;
-        Ok(Repository::confined(&spec.repository, entries, &self.repositories.dirs)?)
+        let name = namespace::explicit(&secret.name);
+        Ok(Repository::confined(&spec.repository, &name, entries, &self.repositories.dirs)?)
     }
 
     /// Serves `ListVolumeBackups`.

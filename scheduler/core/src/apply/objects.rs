@@ -1,6 +1,7 @@
 //! Stores and deletes declarative objects.
 
 use dray_model::event::EventLevel;
+use dray_model::namespace::explicit;
 use dray_model::object::{ObjectDefinition, ObjectSpec, StatusEntry, StoredObject};
 
 use super::{namespace_deletion, users};
@@ -16,9 +17,12 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
     if let Some(id) = definition.secret()
         && state.secret(&id).is_none()
     {
-        let name = &id.name;
-        let problem =
-            format!("secret {name} not found; create it with `clusterctl secret create {name}`");
+        let problem = format!(
+            "secret {} not found; create it with `clusterctl secret create {} --from-stdin \
+             RESTIC_PASSWORD`",
+            id.name,
+            explicit(&id.name)
+        );
         return Err(Refusal::invalid("spec.secret", problem));
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use dray_model::namespace::explicit;
 use dray_model::secret::{SealedValues, SecretId, SecretKind, SecretRef};
 use dray_model::spec::{EnvVar, Template, WorkloadSpec};
 use dray_model::validate::Violation;
@@ -79,15 +80,25 @@ fn is_plain_password(variable: &EnvVar) -> bool {
 
 fn values_of<'s>(state: &'s State, source: &SecretRef) -> Result<&'s SealedValues, String> {
     let id @ SecretId { kind, name } = &source.id;
-    let unknown =
-        || format!("{kind} {name} not found; create it with `clusterctl {kind} create {name}`");
+    let unknown = || {
+        format!(
+            "{kind} {name} not found; create it with `clusterctl {kind} create {} --from-stdin {}`",
+            explicit(name),
+            source.key.as_deref().unwrap_or("KEY")
+        )
+    };
     let secret = state.secret(id).ok_or_else(unknown)?;
     let values = source.pin.and_then(|_| secret.version(source)).unwrap_or(&secret.values);
     let Some(missing) = source.key.as_ref().filter(|key| !values.contains_key(*key)) else {
         return Ok(values);
     };
     let keys: Vec<&str> = values.keys().map(String::as_str).collect();
-    Err(format!("{id} has no key {missing:?}; available keys: {}", keys.join(", ")))
+    Err(format!(
+        "{id} has no key {missing:?}; available keys: {}; to add it, run `clusterctl {kind} set {} \
+         --from-stdin {missing}`",
+        keys.join(", "),
+        explicit(name)
+    ))
 }
 
 fn check_fits_variable(source: &SecretRef, values: &SealedValues) -> Result<(), String> {

@@ -1,6 +1,7 @@
 //! Refuses a workload that takes a port, a host or an address from another.
 
 use dray_model::ingress::IngressRoute;
+use dray_model::namespace::explicit;
 use dray_model::spec::WorkloadSpec;
 use dray_model::validate::Violation;
 use dray_model::{Workload, WorkloadName};
@@ -133,7 +134,11 @@ fn missing_certificate(
         return None;
     }
 
-    let create =
-        format!("clusterctl secret create {} --from-file tls.crt --from-file tls.key", id.name);
-    Some(("tlsSecret", format!("needs a secret with the keys tls.crt and tls.key: `{create}`")))
+    let verb = if state.secret(&id).is_some() { "set" } else { "create" };
+    let problem = format!(
+        "needs a secret with the keys tls.crt and tls.key: `clusterctl secret {verb} {} \
+         --from-file tls.crt --from-file tls.key`",
+        explicit(&id.name)
+    );
+    Some(("tlsSecret", problem))
 }
