@@ -162,6 +162,18 @@ mod tests {
         }
     }
 
+    #[test]
+    fn workload_is_refused_in_place_of_a_volume() {
+        for (line, argument) in [
+            ("volume restore db --schedule all", "<VOLUME>"),
+            ("volume restore db-0 --schedule all --as copy", "--as"),
+            ("volume export db/data", "<VOLUME>"),
+        ] {
+            let error = parse(line).unwrap_err().to_string();
+            assert!(error.contains(argument) && error.contains("db-0/data"), "{line}: {error}");
+        }
+    }
+
     fn parse(line: &str) -> Result<Command, clap::Error> {
         parse_in("shop", &Cli::parse_line(line)?.words)
     }

@@ -232,9 +232,10 @@ impl Operand {
             (Operand::Volume, Some((kind, name)))
                 if matches!(kind.parse(), Ok(ObjectKind::Volume | ObjectKind::Task)) =>
             {
-                Ok(qualify(name, namespace))
+                volume_or_task(name, namespace)
             }
-            (Operand::Task | Operand::Volume | Operand::Key, _) => Ok(qualify(text, namespace)),
+            (Operand::Volume, _) => volume_or_task(text, namespace),
+            (Operand::Task | Operand::Key, _) => Ok(qualify(text, namespace)),
         }
     }
 
@@ -251,6 +252,20 @@ impl Operand {
             _ => false,
         }
     }
+}
+
+/// Returns the full name for `TASK/NAME` or `TASK`. Refuses a workload, which has no volumes of its
+/// own.
+fn volume_or_task(text: &str, namespace: &str) -> Result<String, UsageError> {
+    let task = text.split_once('/').map_or(text, |(task, _)| task);
+    if task.parse::<TaskId>().is_err() {
+        bail_usage!(
+            "{task:?} is not a task; volumes belong to tasks, so the workload db has names such as \
+             db-0 and db-0/data. `clusterctl get volumes -n {namespace}` lists them"
+        );
+    }
+
+    Ok(qualify(text, namespace))
 }
 
 /// An argument that names a task, or the tasks of a workload. Both have full names.

@@ -215,8 +215,15 @@ fn not_found(name: &str, id: Option<&str>, snapshots: &[ResticSnapshot]) -> Sele
     let id = id.map(|id| format!(" {id}")).unwrap_or_default();
     let known: BTreeSet<&str> = snapshots.iter().flat_map(ResticSnapshot::volumes).collect();
     let examples = known.into_iter().take(10).collect::<Vec<_>>().join(", ");
-    let hint =
-        if examples.is_empty() { String::new() } else { format!("; it has backups of {examples}") };
+    let hint = if examples.is_empty() {
+        String::new()
+    } else {
+        format!(
+            "; it has backups of {examples}. `clusterctl volume list-backups SCHEDULE` shows the \
+             IDs for --backup. To restore for another task, name the one that was backed up, and \
+             add `--as TASK`"
+        )
+    };
 
     SelectError::NotFound(format!("no backup{id} of {name} found in this repository{hint}"))
 }
@@ -231,7 +238,7 @@ fn ambiguous(name: &str, id: Option<&str>, choices: &[&ResticSnapshot]) -> Selec
     };
 
     SelectError::Ambiguous(format!(
-        "cannot select a backup of {name}: multiple {why}. Choose one of:\n{}",
+        "cannot select a backup of {name}: multiple {why}. Choose one with `--backup ID`:\n{}",
         list.join("\n")
     ))
 }
@@ -371,10 +378,12 @@ mod tests {
         assert!(
             asked.contains("b1 of 1970-01-01T02:00")
                 && asked.contains("empty of")
+                && asked.contains("--backup ID")
                 && !asked.contains("a1"),
             "{asked}"
         );
 
-        assert!(chosen("db-1/data", None, 3).unwrap_err().contains("no backup"));
+        let missing = chosen("db-1/data", None, 3).unwrap_err();
+        assert!(missing.contains("no backup") && missing.contains("--as TASK"), "{missing}");
     }
 }
