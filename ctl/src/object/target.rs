@@ -4,15 +4,15 @@
 //! namespace. Where a command wants one task, a workload stands for its only task. There, a bare
 //! name is a task's if it ends in a number, as `web-0` does.
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use dray_api::Object as _;
 use dray_client::{CallError, Client};
 use dray_model::ids::TaskId;
-use dray_model::namespace::qualify;
-use dray_proto::v1::Workload;
+use dray_model::namespace::{explicit, qualify};
+use dray_proto::v1::{Workload, WorkloadType};
 use tonic::Code;
 
-use super::{ObjectKind, tasks_of};
+use super::{ObjectKind, tasks_of, workload_status};
 use crate::error::{UsageError, bail_usage};
 
 /// Kubernetes resource names that are accepted as aliases of Dray's object kinds.
@@ -304,15 +304,33 @@ impl TaskOrWorkload {
             return Ok(vec![self.name().to_owned()]);
         };
 
-        client.get::<Workload>(name).await?;
+        let workload = client.get::<Workload>(name).await?;
         let tasks = tasks_of(client, name).await?;
-        ensure!(
-            !tasks.is_empty(),
-            "workload/{name} has no tasks; run `clusterctl rollout history {name}` to see why the \
-             last one failed"
-        );
+        if tasks.is_empty() {
+            bail!("workload/{name} has no tasks; {}", no_tasks_advice(&workload));
+        }
 
         Ok(tasks.iter().map(|task| task.name().into()).collect())
+    }
+}
+
+/// Says how to start the tasks of a workload that has none, or how to find out why.
+fn no_tasks_advice(workload: &Workload) -> String {
+    let name = explicit(workload.name());
+    let spec = workload.spec.clone().unwrap_or_default();
+    match spec.r#type() {
+        WorkloadType::Cron if workload_status(workload).runs.is_empty() => {
+            format!("it hasn't run yet; to start a run now, run `clusterctl restart {name}`")
+        }
+        WorkloadType::Cron | WorkloadType::Job => {
+            format!("`clusterctl rollout history {name}` shows how its runs ended")
+        }
+        WorkloadType::Service if spec.replicas == Some(0) => {
+            format!("to start one, run `clusterctl scale {name} --replicas 1`")
+        }
+        WorkloadType::Service | WorkloadType::Daemon | WorkloadType::Unspecified => {
+            format!("run `clusterctl describe workload {name}` to see why")
+        }
     }
 }
 
@@ -465,6 +483,24 @@ mod tests {
                 ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words, "shop")
                     .unwrap();
             assert_eq!(target.names.join(","), names);
+        }
+    }
+
+    #[test]
+    fn advice_without_tasks_depends_on_the_workload() {
+        for (workload_type, expected) in [
+            (WorkloadType::Cron, "restart db.default`"),
+            (WorkloadType::Job, "rollout history db.default`"),
+            (WorkloadType::Service, "scale db.default --replicas 1`"),
+            (WorkloadType::Daemon, "describe workload db.default`"),
+        ] {
+            let spec = dray_proto::v1::WorkloadSpec {
+                r#type: workload_type.into(),
+                replicas: Some(0),
+                ..Default::default()
+            };
+            let advice = no_tasks_advice(&Workload { spec: Some(spec), ..Workload::named("db") });
+            assert!(advice.contains(expected), "{advice}");
         }
     }
 
