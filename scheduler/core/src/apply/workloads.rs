@@ -518,10 +518,13 @@ fn existing_volume_warnings(
     let added_slots = old_replicas..new.replicas;
 
     let mut warnings = Vec::new();
-    if let Some(kept) = describe_volumes(state, name, removed_slots, |_| true) {
+    // Scaling to zero is how a workload is stopped, so its volumes are expected to stay.
+    if new.replicas > 0
+        && let Some(kept) = describe_volumes(state, name, removed_slots, |_| true)
+    {
         warnings.push(format!(
-            "keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer \
-             need"
+            "keeping unused {kept}; run `clusterctl delete volume NAME` to delete data you no \
+             longer need"
         ));
     }
 
