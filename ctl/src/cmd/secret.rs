@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use dray_api::Object as _;
 use dray_client::{CallError, Client, request_id};
+use dray_model::namespace::explicit;
 use dray_model::secret::{SecretEntries, SecretId, SecretKind, SecretRef};
 use dray_proto::v1::config_service_client::ConfigServiceClient;
 use dray_proto::v1::secret_service_client::SecretServiceClient;
@@ -212,6 +213,7 @@ async fn print_value(
 ) -> anyhow::Result<ExitCode> {
     let SecretId { kind, name } = source.id;
     let Some(key) = source.key.filter(|key| !key.is_empty()) else {
+        let name = explicit(&name);
         bail_usage!(
             "a key is required: {name}/KEY; run `clusterctl describe {kind} {name}` to list the \
              keys"

@@ -109,7 +109,7 @@ async fn watch_progress(
             WatchEvent::Removed(removed) => anyhow::ensure!(
                 latest.get(removed.name()).is_some_and(is_finished),
                 "the outcome of migration/{} is unknown, because its record was removed; run \
-                 `clusterctl get tasks` to see where the task runs",
+                 `clusterctl get tasks -A` to see where the task runs",
                 removed.name()
             ),
             // None of the migrations exists, which is reported below.

@@ -541,7 +541,7 @@ fn first_unsteady_task<'a>(
             && Duration::from_millis(now_ms.saturating_sub(ready_ms)) < min_ready;
         if became_ready_recently || !state.is_task_ready(task) {
             return Some(format!(
-                "waiting for task {0} to be ready; see `clusterctl describe task {0}`",
+                "waiting for task {0} to be ready; see `clusterctl describe task {0:#}`",
                 task.id
             ));
         }

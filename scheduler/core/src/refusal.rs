@@ -118,7 +118,7 @@ pub enum Refusal {
     /// same template as the current one.
     #[error(
         "workload {name} has no earlier revision to roll back to: each one failed or equals the \
-         current one; see `clusterctl rollout history {name}`"
+         current one; see `clusterctl rollout history {name:#}`"
     )]
     NothingToUndo { name: WorkloadName },
     /// The scheduler has already rolled back the workload's failed rolling update.
@@ -130,7 +130,7 @@ pub enum Refusal {
     /// The rollback target is the current revision, or is not in the revision history.
     #[error(
         "can't roll back workload {name} to revision {to}: no such earlier revision; see \
-         `clusterctl rollout history {name}`"
+         `clusterctl rollout history {name:#}`"
     )]
     NoSuchRevision { name: WorkloadName, to: u64 },
     #[error("workload {name} has no rolling update in progress")]
@@ -273,7 +273,10 @@ pub enum Refusal {
     /// A checkpoint can't be deleted while a task is being restored from it.
     #[error("task {task} is being restored from checkpoint {name}; wait until the task is running")]
     CheckpointInUse { name: CheckpointName, task: TaskId },
-    #[error("volume {id} not found; run `clusterctl get volumes` to list volumes")]
+    #[error(
+        "volume {id} not found; run `clusterctl get volumes -n {}` to list volumes",
+        .id.task.namespace()
+    )]
     UnknownVolume { id: VolumeId },
     #[error("volume {id} is on lost node {node}; retry when the node is ready again")]
     VolumeNodeLost { id: VolumeId, node: NodeName },

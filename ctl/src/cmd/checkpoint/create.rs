@@ -174,7 +174,8 @@ fn print_summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<(
         // The lines after the first are the end of the CRIU log, which the warning leaves out.
         if failure.lines().nth(1).is_some() {
             out.note(format_args!(
-                "run `clusterctl describe checkpoint {name}` to see the end of the CRIU log"
+                "run `clusterctl describe checkpoint {}` to see the end of the CRIU log",
+                explicit(&name)
             ));
         }
         return Ok(());

@@ -398,8 +398,9 @@ fn check_swap(state: &State, swap: &Swap, all_swaps: &[Swap]) -> Result<(), Refu
 
     if state.node(&attached.node).is_none() {
         let why = format!(
-            "is on deleted node {}; run `clusterctl get volumes` to list other volumes",
-            attached.node
+            "is on deleted node {}; run `clusterctl get volumes -n {}` to list other volumes",
+            attached.node,
+            attached.id.task.namespace()
         );
         return Err(Refusal::VolumeUnavailable { id: attached.id.clone(), why });
     }

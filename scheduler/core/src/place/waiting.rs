@@ -231,7 +231,8 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
                     format!("; run `clusterctl volume failover {id:#}` to accept the data loss")
                 }
                 FailoverBlocker::NoCompleteReplica => {
-                    "; run `clusterctl get volumes` to check for older data".into()
+                    let namespace = id.namespace();
+                    format!("; run `clusterctl get volumes -n {namespace}` to check for older data")
                 }
                 FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
             };

@@ -240,7 +240,7 @@ fn plan_handovers(
         if let Some(other) = handovers.iter().find(|other| other.to == to) {
             return Err(format!(
                 "the project has two volumes named {}: {} and {from}; choose one with `clusterctl \
-                 volume attach {from} {to}`",
+                 volume attach {from:#} {to:#}`",
                 from.name, other.from
             ));
         }

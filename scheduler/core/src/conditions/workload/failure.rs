@@ -59,7 +59,7 @@ impl WorkloadView<'_> {
                 && (task.observed.phase == TaskPhase::BackOff || self.has_crashed_sidecar(task))
         })?;
         let message = format!(
-            "task/{id} keeps exiting after it starts: {}; see `clusterctl logs {id}`",
+            "task/{id} keeps exiting after it starts: {}; see `clusterctl logs {id:#}`",
             observed.message
         );
         Some(Condition::failed(READY, "CrashLoop", message))
