@@ -36,7 +36,11 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("system", "`clusterctl image prune` or `clusterctl cluster status`"),
     ("down", "`clusterctl delete -f FILE`"),
     ("patch autoscale expose annotate update", "`clusterctl edit` or `clusterctl set image`"),
-    ("stop start", "`clusterctl scale WORKLOAD --replicas N`"),
+    ("stop", "`clusterctl scale WORKLOAD --replicas 0`, or for a job `clusterctl delete WORKLOAD`"),
+    (
+        "start",
+        "`clusterctl scale WORKLOAD --replicas 1`, or for a job `clusterctl restart WORKLOAD`",
+    ),
     ("inspect describe", "`clusterctl describe KIND NAME`"),
     ("stats", "`clusterctl top containers`"),
     ("commit", "`clusterctl image commit TASK NAME`"),
@@ -56,6 +60,10 @@ const EQUIVALENTS: &[(&str, &str)] = &[
 /// any that isn't a flag), and the hint.
 const COMMAND_HINTS: &[(&str, &str, &str)] = &[
     ("rollout", "restart", "use `clusterctl restart WORKLOAD`"),
+    ("secret", "get", "use `clusterctl secret show NAME/KEY` or `clusterctl secret list`"),
+    ("config", "get", "use `clusterctl config show NAME/KEY` or `clusterctl config list`"),
+    ("secret show", "*", "join the name and the key: `clusterctl secret show NAME/KEY`"),
+    ("config show", "*", "join the name and the key: `clusterctl config show NAME/KEY`"),
     ("top", "*", "for a task's processes, use `clusterctl task processes TASK`"),
     ("explain", "*", "all fields are on one page: try `clusterctl explain | grep -A 5 FIELD`"),
     ("set", "*", "only `set image` exists; for other fields, use `clusterctl edit WORKLOAD`"),
@@ -216,6 +224,9 @@ mod tests {
             ("set env web A=b", "clusterctl edit"),
             ("status", "cluster status"),
             ("stats", "top containers"),
+            ("stop web", "--replicas 0"),
+            ("secret get db", "secret show NAME/KEY"),
+            ("secret show db password", "secret show NAME/KEY"),
             ("commit box-0 tools:2", "image commit"),
             ("-n shop top web-0", "task processes"),
             ("diff web-0", "task changes"),
