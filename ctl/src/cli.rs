@@ -2,6 +2,8 @@
 
 pub(crate) mod complete;
 mod help;
+#[cfg(test)]
+mod mentions;
 mod names;
 #[cfg(test)]
 mod reference;

@@ -47,7 +47,7 @@ impl<'a> Invocation<'a> {
 
 /// Whether the word after a flag is its value, as it is after `--name` and `-ic`, but not after
 /// `--name=x` and `-cx`.
-fn is_followed_by_value(word: &str, flags: &[&Arg]) -> bool {
+pub(super) fn is_followed_by_value(word: &str, flags: &[&Arg]) -> bool {
     let with_values = || flags.iter().filter(|flag| flag.get_action().takes_values());
     if let Some(long) = word.strip_prefix("--") {
         return with_values().any(|flag| flag.get_long() == Some(long));

@@ -1,4 +1,4 @@
-//! The one dialect of JSON: of manifests, of `clusterctl -o json`, and of REST.
+//! The one dialect of JSON: of manifests, of `clusterctl get -o json`, and of REST.
 //!
 //! It differs from protobuf's standard JSON where that is awkward to write by hand:
 //!
