@@ -5,6 +5,7 @@
 mod bundle;
 mod fake;
 mod namespaces;
+mod running;
 mod waiting;
 
 use std::io::{BufRead, Read, Write};

@@ -204,8 +204,7 @@ pub(crate) async fn run(
     }
 
     if let Err(why) = create_workload(args, &name, client, out).await? {
-        out.warning(format_args!("failed to start the container: {why}"));
-        return Ok(ExitCode::from(EXIT_CANNOT_START));
+        return Ok(report_start_failure(&name, &why, out));
     }
 
     if args.detach {
@@ -220,8 +219,7 @@ async fn run_detached(name: &str, client: &Client, out: &mut Printer) -> anyhow:
     let waiting = async |out: &mut Printer| wait_until_started(client, name, out).await;
     let started = with_timeout(client, "waiting for the container to start", out, waiting).await?;
     if let Err(why) = started {
-        out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
-        return Ok(ExitCode::from(EXIT_CANNOT_START));
+        return Ok(report_start_failure(name, &why, out));
     }
 
     out.line(name)?;
@@ -290,8 +288,7 @@ async fn attach(
 ) -> anyhow::Result<ExitCode> {
     let task = TaskId { workload: name.parse()?, slot: 0 }.to_string();
     if let Err(why) = wait_until_started(client, name, out).await? {
-        out.warning(format_args!("failed to start the container: {why}"));
-        return Ok(ExitCode::from(EXIT_CANNOT_START));
+        return Ok(report_start_failure(name, &why, out));
     }
 
     if args.runs_through_exec() {
@@ -370,6 +367,12 @@ async fn wait_until_started(
             _ => waiting.set_message(out, status_message(&task)),
         }
     }
+}
+
+/// Prints why the container can't start as an error, and returns the exit code for that.
+fn report_start_failure(name: &str, why: &str, out: &mut Printer) -> ExitCode {
+    out.failure(&anyhow::anyhow!("failed to start the container of workload/{name}: {why}"));
+    ExitCode::from(EXIT_CANNOT_START)
 }
 
 /// Deletes the workload, which stops the container and removes its logs. Failure is only a warning.
