@@ -375,7 +375,8 @@ fn report_start_failure(name: &str, why: &str, out: &mut Printer) -> ExitCode {
     ExitCode::from(EXIT_CANNOT_START)
 }
 
-/// Deletes the workload, which stops the container and removes its logs. Failure is only a warning.
+/// Deletes the workload, which stops the container and removes its logs, and waits until its name
+/// is free again. Failure is only a warning.
 async fn delete_workload(client: &Client, name: &str, out: &mut Printer) {
     let target = ObjectSelection { kind: ObjectKind::Workload, names: vec![name.to_owned()] };
     let how = deletion::DeleteOptions { ignore_not_found: true, ..Default::default() };
@@ -385,6 +386,18 @@ async fn delete_workload(client: &Client, name: &str, out: &mut Printer) {
              {}`): {error:#}",
             explicit(&name)
         ));
+        return;
+    }
+
+    let gone = async |out: &mut Printer| deletion::wait_until_deleted(client, &target, out).await;
+    let waited =
+        unless_interrupted(with_timeout(client, "waiting for the deletion", out, gone)).await;
+    match waited {
+        Ok(Some(())) => {}
+        Ok(None) => out.note(format_args!("workload/{name} is still being deleted")),
+        Err(error) => {
+            out.warning(format_args!("workload/{name} is still being deleted: {error:#}"));
+        }
     }
 }
 

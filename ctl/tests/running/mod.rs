@@ -1,8 +1,11 @@
 //! Tests how `clusterctl run` ends.
 
+use dray_api::Object;
+use dray_proto::v1 as wire;
 use tonic::Status;
 
-use crate::fake::{Schedulers, Script};
+use crate::fake::{Schedulers, Script, Watched};
+use crate::{applied, sent};
 
 #[test]
 fn refused_container_is_an_error() {
@@ -14,4 +17,28 @@ fn refused_container_is_an_error() {
     let (code, _, err) = schedulers.run("run --name once -p 80 busybox:1");
     assert_eq!(code, 125, "{err}");
     assert!(err.starts_with("error: ") && err.contains("the port is taken"), "{err}");
+}
+
+#[test]
+fn rm_waits_until_the_workload_is_gone() {
+    let task = wire::Task { phase: wire::TaskPhase::Failed.into(), ..wire::Task::named("once-0") };
+    let status = wire::WorkloadStatus { deleting: true, ..Default::default() };
+    let workload = wire::Workload { status: Some(status), ..wire::Workload::named("once") };
+    let schedulers = Schedulers::new().with(Script {
+        apply: Box::new(|request| Ok(applied(request))),
+        delete: Box::new(|_| Ok(wire::Workload::named("once"))),
+        // The workload is never removed.
+        watch: Box::new(move |_| {
+            vec![
+                sent(0, Watched::Task(task.clone())),
+                sent(0, Watched::Workload(workload.clone())),
+                sent(7, Watched::Synced),
+            ]
+        }),
+        ..Default::default()
+    });
+
+    let (code, _, err) = schedulers.run("--timeout 2s run --rm --name once busybox:1");
+    assert_eq!(code, 125, "{err}");
+    assert!(err.contains("timed out after 2s waiting for the deletion"), "{err}");
 }

@@ -147,7 +147,10 @@ fn check_prune_of_a_project(cluster: &Cluster) -> Result<()> {
 fn run_has_ports_volumes_and_restarts() -> Result<()> {
     with_cluster("run-flags", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        expect(cluster, "run --rm tmp --image=busybox:1 -- hostname", "tmp-0")?;
+        // The name is free again as soon as `run --rm` returns.
+        for _ in 0..2 {
+            expect(cluster, "run --rm tmp --image=busybox:1 -- hostname", "tmp-0")?;
+        }
 
         // The first attempt fails, and the second finds its file.
         let script = "test -e /data/index.html || { echo kept > /data/index.html; exit 1; }";
