@@ -14,12 +14,15 @@ use dray_client::{CallError, Client, Kind, Selection, Watch, WatchEvent};
 pub(crate) use ingress::wait_for_hosts;
 pub(crate) use restore::wait_until_restored;
 pub(crate) use task::{set_paused, wait_for_tasks};
+use tokio::signal::unix::{SignalKind, signal};
 pub(crate) use workload::{WaitGoal, wait_until_ready};
 
 use crate::output::Printer;
 
 /// The exit code after Ctrl-C: 128 + SIGINT, by shell convention.
 pub(crate) const EXIT_INTERRUPTED: u8 = 130;
+/// The exit code after SIGTERM: 128 + the signal number, by shell convention.
+const EXIT_TERMINATED: u8 = 143;
 
 /// The flags of every command that waits for its result.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -120,6 +123,20 @@ pub(crate) async fn unless_interrupted<T>(
         interrupted = tokio::signal::ctrl_c() =>
             interrupted.map(|()| None).context("failed to listen for Ctrl-C"),
         ended = wait => ended.map(Some),
+    }
+}
+
+/// Runs work that its caller must clean up after, until Ctrl-C or SIGTERM. The inner error is the
+/// exit code for that signal. From then on, these signals no longer kill the process.
+pub(crate) async fn unless_signaled<T>(
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<Result<T, ExitCode>> {
+    let mut terminated = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
+    tokio::select! {
+        biased;
+        // Cancel-safe: the caller cleans up after `work`.
+        _ = terminated.recv() => Ok(Err(ExitCode::from(EXIT_TERMINATED))),
+        ended = unless_interrupted(work) => Ok(ended?.ok_or(ExitCode::from(EXIT_INTERRUPTED))),
     }
 }
 

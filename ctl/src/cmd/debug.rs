@@ -20,20 +20,16 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use archive::BundleArchive;
 use clap::Subcommand;
 use collect::{BundleCollector, CollectedBundle};
 use dray_host::clock::unix_ms;
-use tokio::signal::unix::{SignalKind, signal};
 
-use super::EXIT_INTERRUPTED;
 use crate::connection::Connection;
 use crate::output::Printer;
 use crate::output::text::{bytes, rfc3339};
-
-/// The exit code after SIGTERM: 128 + the signal number, by shell convention.
-const EXIT_TERMINATED: u8 = 143;
+use crate::wait::unless_signaled;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -93,23 +89,15 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> Result<ExitCode> {
     let Command::Bundle(args) = &args.command;
-    let mut terminated = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
 
     // Dropping `write_bundle` removes the unfinished archive, which has a temporary name until it
     // is complete.
-    let code = tokio::select! {
-        // Poll the signals first, so that their handlers are installed before the file is created.
-        biased;
-        interrupted = tokio::signal::ctrl_c() => {
-            interrupted.context("failed to listen for Ctrl-C")?;
-            EXIT_INTERRUPTED
-        }
-        _ = terminated.recv() => EXIT_TERMINATED,
-        done = write_bundle(args, connection, out) => return done.map(|()| ExitCode::SUCCESS),
-    };
-    out.note("interrupted; no file was written");
+    if let Err(exit_code) = unless_signaled(write_bundle(args, connection, out)).await? {
+        out.note("interrupted; no file was written");
+        return Ok(exit_code);
+    }
 
-    Ok(ExitCode::from(code))
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Collects a support bundle and writes it to a file. Missing parts are only warnings, unless

@@ -25,7 +25,6 @@ use dray_proto::v1::{
     self as wire, ApplyRequest, PullPolicy, RestartMode, Task, TaskPhase, Workload, WorkloadType,
 };
 
-use super::EXIT_INTERRUPTED;
 use crate::apply;
 use crate::deletion;
 use crate::error::{UsageError, bail_usage};
@@ -34,7 +33,7 @@ use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::stream::exec;
 use crate::stream::logs::{self, LogOptions};
-use crate::wait::{unless_interrupted, with_timeout};
+use crate::wait::{unless_signaled, with_timeout};
 
 /// How long a finished job created by `clusterctl run` is kept before it is deleted automatically.
 const FINISHED_JOB_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -70,8 +69,8 @@ A volume belongs to the workload, and outlives it: the next run with the same --
 `on-failure` restarts at most 3 times, unless you give N.
 
 Everything after IMAGE replaces the image's default arguments. clusterctl exits with the container's
-exit code. Ctrl-C stops and deletes the container. Without --rm, -i or -t, the logs of a container
-that exits are kept for 24 hours (`clusterctl logs NAME-0`).";
+exit code. Ctrl-C or SIGTERM stops and deletes the container. Without --rm, -i or -t, the logs of a
+container that exits are kept for 24 hours (`clusterctl logs NAME-0`).";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -233,15 +232,16 @@ async fn run_attached(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let attached = unless_interrupted(attach(args, name, client, out)).await;
+    let attached = unless_signaled(attach(args, name, client, out)).await;
 
     // An interactive workload is always deleted, because its container would sleep forever.
-    let has_failed_or_was_interrupted = matches!(attached, Err(_) | Ok(None));
+    let has_failed_or_was_interrupted = matches!(attached, Err(_) | Ok(Err(_)));
     if has_failed_or_was_interrupted || args.rm || args.runs_through_exec() {
         delete_workload(client, name, out).await;
     }
 
-    Ok(attached?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
+    let (Ok(exit_code) | Err(exit_code)) = attached?;
+    Ok(exit_code)
 }
 
 /// Pulls the image and creates the job. The inner error is the reason why the cluster refused the
@@ -390,11 +390,10 @@ async fn delete_workload(client: &Client, name: &str, out: &mut Printer) {
     }
 
     let gone = async |out: &mut Printer| deletion::wait_until_deleted(client, &target, out).await;
-    let waited =
-        unless_interrupted(with_timeout(client, "waiting for the deletion", out, gone)).await;
+    let waited = unless_signaled(with_timeout(client, "waiting for the deletion", out, gone)).await;
     match waited {
-        Ok(Some(())) => {}
-        Ok(None) => out.note(format_args!("workload/{name} is still being deleted")),
+        Ok(Ok(())) => {}
+        Ok(Err(_)) => out.note(format_args!("workload/{name} is still being deleted")),
         Err(error) => {
             out.warning(format_args!("workload/{name} is still being deleted: {error:#}"));
         }

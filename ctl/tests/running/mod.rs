@@ -1,11 +1,14 @@
 //! Tests how `clusterctl run` ends.
 
+use std::process::Stdio;
+
 use dray_api::Object;
 use dray_proto::v1 as wire;
+use rustix::process::{Pid, Signal, kill_process};
 use tonic::Status;
 
-use crate::fake::{Schedulers, Script, Watched};
-use crate::{applied, sent};
+use crate::fake::{Recorder, Schedulers, Script, Watched};
+use crate::{applied, sent, wait_until};
 
 #[test]
 fn refused_container_is_an_error() {
@@ -41,4 +44,34 @@ fn rm_waits_until_the_workload_is_gone() {
     let (code, _, err) = schedulers.run("--timeout 2s run --rm --name once busybox:1");
     assert_eq!(code, 125, "{err}");
     assert!(err.contains("timed out after 2s waiting for the deletion"), "{err}");
+}
+
+#[test]
+fn signals_delete_the_workload() {
+    for (signal, exit_code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
+        let calls = Recorder::default();
+        let watches = calls.clone();
+        let deletions = calls.clone();
+        let schedulers = Schedulers::new().with(Script {
+            apply: Box::new(|request| Ok(applied(request))),
+            watch: Box::new(move |_| {
+                watches.add("watch");
+                vec![sent(7, Watched::Synced)]
+            }),
+            delete: Box::new(move |_| {
+                deletions.add("delete");
+                Ok(wire::Workload::named("once"))
+            }),
+            ..Default::default()
+        });
+
+        let mut command = schedulers.clusterctl("run --name once busybox:1");
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        wait_until(|| !calls.all().is_empty());
+        kill_process(Pid::from_child(&child), signal).unwrap();
+
+        let output = child.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
+        assert!(calls.all().contains(&"delete"), "{output:?}");
+    }
 }

@@ -7,12 +7,11 @@ use dray_client::{Client, RetryPolicy};
 use dray_model::namespace::explicit;
 use dray_proto::v1::{CommitImageRequest, Image, Task, TaskPhase};
 
-use crate::cmd::EXIT_INTERRUPTED;
 use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::stream::container::{ContainerArgs, ContainerRef, container_client};
-use crate::wait::{set_paused, unless_interrupted};
+use crate::wait::{set_paused, unless_signaled};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,7 +58,7 @@ pub(super) async fn run(
     // afterwards, so it is left alone.
     let must_pause =
         current.phase() == TaskPhase::Running && !current.pause_requested && !args.no_pause;
-    let committed = unless_interrupted(async {
+    let committed = unless_signaled(async {
         if must_pause {
             let paused = true;
             set_paused(client, task, paused, out).await?;
@@ -68,15 +67,22 @@ pub(super) async fn run(
     })
     .await;
 
-    // Unpause even after an error or Ctrl-C.
+    // Unpause even after an error or a signal.
     if must_pause {
         let paused = false;
-        unless_interrupted(set_paused(client, task, paused, out)).await.with_context(|| {
-            format!("{task} may still be paused; try `clusterctl unpause {}`", explicit(&task))
-        })?;
+        let advice =
+            format!("{task} may still be paused; try `clusterctl unpause {}`", explicit(&task));
+        let unpaused = unless_signaled(set_paused(client, task, paused, out)).await;
+        if let Err(exit_code) = unpaused.with_context(|| advice.clone())? {
+            out.warning(advice);
+            return Ok(exit_code);
+        }
     }
 
-    let Some(image) = committed? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
+    let image = match committed? {
+        Ok(image) => image,
+        Err(exit_code) => return Ok(exit_code),
+    };
     super::print_images(out, vec![image], "committed", args.output)?;
     Ok(ExitCode::SUCCESS)
 }
