@@ -54,14 +54,14 @@ pub(crate) fn count(n: impl Display, what: &str) -> String {
     format!("{n} {what}{ending}")
 }
 
-/// Formats a size in the largest binary unit that fits, with one decimal place below ten: `512`,
-/// `1.5Ki`, `64Mi`.
+/// Formats a size in the largest binary unit that fits, with one decimal place below ten: `512B`,
+/// `1.5Ki`, `64Mi`. Only zero has no unit.
 pub(crate) fn bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] =
         [("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)];
 
     let Some((name, unit)) = UNITS.into_iter().find(|(_, unit)| bytes >= *unit) else {
-        return bytes.to_string();
+        return if bytes == 0 { "0".into() } else { format!("{bytes}B") };
     };
 
     let tenths = u128::from(bytes) * 10 / u128::from(unit);
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn sizes() {
         for (n, text) in
-            [(0, "0"), (1023, "1023"), (1536, "1.5Ki"), (64 << 20, "64Mi"), (19 << 30, "19Gi")]
+            [(0, "0"), (1023, "1023B"), (1536, "1.5Ki"), (64 << 20, "64Mi"), (19 << 30, "19Gi")]
         {
             assert_eq!(bytes(n), text);
         }
