@@ -1,5 +1,6 @@
 //! The conditions of a node.
 
+use dray_model::ids::NodeName;
 use dray_model::node_probe::{NodeProbe, PROBE_FAILED};
 use dray_model::{Condition, Migration, Node, TaskPhase};
 
@@ -54,11 +55,8 @@ fn drained(state: &State, node: &Node) -> Condition {
     let DrainPlan { leaving, blocked, .. } = plan_drain(ClusterSnapshot::new(state), name);
     let progress = format!("{} left to migrate from {name}", leaving.len());
 
-    // A migration to the node counts too, because it may still put a task there.
-    let is_active = |m: &&Migration| !m.is_finished() && (m.source == *name || m.target == *name);
-    if let Some(Migration { id, task, target, .. }) = state.migrations().values().find(is_active) {
-        let message = format!("{progress}; migrating {task} to {target} ({id})");
-        return Condition::unmet(DRAINED, "Draining", message);
+    if let Some(migration) = describe_active_migration(state, name) {
+        return Condition::unmet(DRAINED, "Draining", format!("{progress}; {migration}"));
     }
 
     if !leaving.is_empty() {
@@ -77,6 +75,18 @@ fn drained(state: &State, node: &Node) -> Condition {
     } else {
         Condition::failed(DRAINED, "Blocked", describe_blocked(node, &blocked))
     }
+}
+
+/// Describes a migration that a node's drain waits for, preferably one off the node.
+fn describe_active_migration(state: &State, node: &NodeName) -> Option<String> {
+    let active = || state.migrations().values().filter(|migration| !migration.is_finished());
+    if let Some(Migration { id, task, target, .. }) = active().find(|m| m.source == *node) {
+        return Some(format!("migrating {task} to {target} ({id})"));
+    }
+
+    // A migration to the node counts too, because it may still put a task there.
+    let Migration { id, task, source, .. } = active().find(|m| m.target == *node)?;
+    Some(format!("waiting for {task} to arrive from {source} ({id}), before it can leave again"))
 }
 
 /// Formats the first few tasks that can't leave a node, one per line.

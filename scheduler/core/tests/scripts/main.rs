@@ -87,6 +87,7 @@ scripts!(
     fitness,
     aborting,
     draining,
+    drain_arrivals,
     drain_order,
     drain_deadline,
     lost_target,
