@@ -441,7 +441,11 @@ impl<'a> Departures<'a> {
         let mut lost = Vec::new();
         for task in &plan.migrating {
             let is_blocked = end.blocked.iter().any(|blocked| blocked.task == *task);
-            if end.is_node_lost && !is_blocked && !self.migrated.contains(task) {
+            let has_only_volumes = plan.fallbacks.iter().any(|fallback| {
+                fallback.task == *task && fallback.method() == DrainMethod::MoveVolumes
+            });
+            if end.is_node_lost && !is_blocked && !has_only_volumes && !self.migrated.contains(task)
+            {
                 lost.push(task.clone());
             }
         }

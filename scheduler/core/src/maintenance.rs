@@ -23,7 +23,7 @@ use crate::liveness::witnesses;
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
 use crate::place::{
-    ClusterSnapshot, DrainMethod, DrainPlan, plan_drain, to_drain, waits_for_budget,
+    ClusterSnapshot, DrainMethod, DrainPlan, is_crashing, plan_drain, to_drain, waits_for_budget,
 };
 use crate::state::State;
 use crate::volume_replication::VolumeGroup;
@@ -152,6 +152,8 @@ pub fn stopped_tasks(
 ) -> Vec<TaskId> {
     let mut fallbacks = plan_turn(state, spec, name, observed).fallbacks;
     fallbacks.retain(|_, (method, _)| matches!(method, DrainMethod::Restart | DrainMethod::Stop));
+    // A crashing task has no memory to lose.
+    fallbacks.retain(|task, _| !state.task(task).is_some_and(is_crashing));
     fallbacks.into_keys().collect()
 }
 

@@ -215,6 +215,7 @@ fn render_fallback(
         DrainMethod::Checkpoint => wire::DrainMethod::Checkpoint,
         DrainMethod::Restart | DrainMethod::Stop => wire::DrainMethod::Restart,
         DrainMethod::Late => wire::DrainMethod::Late,
+        DrainMethod::MoveVolumes => wire::DrainMethod::MoveVolumes,
     };
     wire::DrainFallback { task: task.into(), method: method.into(), reason }
 }

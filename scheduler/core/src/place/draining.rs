@@ -41,6 +41,13 @@ pub struct DrainPlan {
     pub transfers: BTreeMap<TaskId, (NodeName, TransferEstimate)>,
 }
 
+impl DrainPlan {
+    fn add_fallback(&mut self, task: TaskId, method: DrainMethod, reason: &str) {
+        self.leaving.push(task.clone());
+        self.fallbacks.insert(task, (method, reason.into()));
+    }
+}
+
 /// What a drain does instead of an ordinary migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainMethod {
@@ -50,6 +57,8 @@ pub enum DrainMethod {
     Stop,
     /// Nothing else is allowed, so the task migrates last.
     Late,
+    /// The task doesn't run on the node, so only its volumes leave.
+    MoveVolumes,
 }
 
 /// How a task can leave its node now.
@@ -89,33 +98,48 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
 
     for (task, blocker) in idle_volumes_to_drain(state, node) {
         match blocker {
-            None => plan.leaving.push(task),
+            None => {
+                let reason = "the task doesn't run on the node, but has volumes there";
+                plan.add_fallback(task, DrainMethod::MoveVolumes, reason);
+            }
             Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
         }
     }
     // A task that leaves by a checkpoint counts as leaving until another node has the file.
     for checkpoint in checkpoints_to_copy(state, node) {
-        plan.leaving.push(checkpoint.subject.task.clone());
+        let reason = "its checkpoint has yet to reach another node";
+        plan.add_fallback(checkpoint.subject.task.clone(), DrainMethod::Checkpoint, reason);
     }
 
     let rates = LinkRates::of(state);
     // A time slot is one running task's turn in the drain, with its share of the deadline.
     for slot in time_slots(&snapshot, node, state.clock_ms()) {
         let task = slot.task.id.clone();
-        match simulate_departure(&mut snapshot, &slot) {
-            Err(refusal) => plan.blocked.push(BlockedTask { task, reason: refusal.to_string() }),
-            // The task will leave, but there is no target to choose for it now.
-            Ok(None) => plan.leaving.push(task),
-            Ok(Some((how, target))) => {
-                if how == Departure::Migrate {
-                    let estimate = deadline::estimate(&snapshot, &rates, slot.task, Some(&target));
-                    plan.transfers.insert(task.clone(), (target, estimate));
-                }
-                if let Some(method_and_reason) = deviation_from_precopy(&slot, how) {
-                    plan.fallbacks.insert(task.clone(), method_and_reason);
-                }
-                plan.leaving.push(task);
+        if idle_departure(&snapshot, slot.task).is_some() {
+            plan.add_fallback(task, DrainMethod::Restart, "the task isn't running");
+            continue;
+        }
+
+        let departure = match simulate_departure(&mut snapshot, &slot) {
+            Ok(departure) => departure,
+            Err(refusal) => {
+                plan.blocked.push(BlockedTask { task, reason: refusal.to_string() });
+                continue;
             }
+        };
+
+        // The plan says how the task itself leaves, even if it has detached volumes here too.
+        plan.fallbacks.remove(&task);
+        plan.leaving.push(task.clone());
+
+        // The task will leave, but there may be no target to choose for it now.
+        let Some((how, target)) = departure else { continue };
+        if how == Departure::Migrate {
+            let estimate = deadline::estimate(&snapshot, &rates, slot.task, Some(&target));
+            plan.transfers.insert(task.clone(), (target, estimate));
+        }
+        if let Some(method_and_reason) = deviation_from_precopy(&slot, how) {
+            plan.fallbacks.insert(task, method_and_reason);
         }
     }
 
@@ -228,7 +252,7 @@ fn move_blocker(state: &State, group: &VolumeGroup<'_>) -> Option<String> {
 }
 
 /// Checks that a drain will remove a task from its node, now or later, and reserves capacity on the
-/// target. Returns `None` if the task leaves by [`idle_departure`], or is blocked only for now.
+/// target. Returns `None` if the task is blocked only for now.
 ///
 /// # Errors
 /// The reason why the task can't leave the node.
@@ -236,10 +260,6 @@ fn simulate_departure(
     snapshot: &mut ClusterSnapshot<'_>,
     slot: &TimeSlot<'_>,
 ) -> Result<Option<(Departure, NodeName)>, Refusal> {
-    if idle_departure(snapshot, slot.task).is_some() {
-        return Ok(None);
-    }
-
     check_disruption_budget(snapshot.state(), slot.task)?;
     match departure(snapshot, slot) {
         Ok((how, target)) => {
