@@ -36,7 +36,6 @@ pub(super) struct TaskTree {
     pub(super) member: InstanceContainer,
     pub(super) filesystem: Filesystem,
     pub(super) keeps_inodes: bool,
-    device: u64,
 }
 
 impl TaskFiles {
@@ -49,50 +48,47 @@ impl TaskFiles {
         let mut files = TaskFiles::default();
         files.identity.kernel = kernel_id()?;
 
-        for (name, local) in volumes(machine, id)? {
-            if !local.is_mounted() {
-                continue;
-            }
-            let device = stat(local.mount_point())?.st_dev;
+        for (name, device) in volume_devices(machine, id)? {
             files.identity.volumes.insert(name, minor(device));
             files.stable_devices.push(device);
         }
 
-        let mut pids = Vec::new();
         for member in members {
             files.add_container(machine, member).map_err(|error| member.error_context(error))?;
-            pids.extend(machine.freezer(*member)?.pids()?);
         }
 
         // Look for files in use that would notice a change of their numbers or their birth time,
         // such as locked files and databases.
-        files.record_dependent_files(&pids)?;
+        let open = OpenFiles::of(machine, members)?;
+        files.identity.lucene_lock = open.lucene_lock()?;
+        files.identity.sensitive_file = open.sensitive_file(files.stable_devices.clone())?;
         Ok(files)
     }
 
-    /// Records files that the processes have open, and that may depend on what a copy changes.
-    fn record_dependent_files(&mut self, pids: &[i32]) -> Result<()> {
-        // Lucene's lock depends on its file's birth time. That changes only in trees, which are
-        // copied file by file, so volumes aren't searched.
-        let mut devices: Vec<_> = self.trees.iter().map(|tree| tree.device).collect();
-        let lock =
-            find_lucene_lock(pids, &devices).context("failed to inspect the task's open files")?;
-        self.identity.lucene_lock = lock.map(|path| format!("{path:?}"));
-
-        // A locked file or a database may depend on its device and inode numbers, in a volume too.
-        devices.extend(&self.stable_devices);
-        let sensitive = find_sensitive_file(pids, &devices)
-            .context("failed to inspect the task's open files")?;
-        self.identity.sensitive_file = sensitive.map(|path| format!("{path:?}"));
-        Ok(())
-    }
-
-    /// Fails if the task depends on numbers that no target can keep.
-    pub(super) fn check_renumbering(&self, machine: &Machine) -> Result<()> {
-        if self.identity.mounts.is_none() {
-            self.identity
-                .admit(machine.config.shares_kernel().then_some(Renumbering::SharedKernel))?;
+    /// Fails if the task depends on numbers that no target can keep. Searches the open files
+    /// itself, so that it also works without the more expensive [`TaskFiles::inspect`].
+    pub(super) fn check_renumbering(
+        &self,
+        machine: &Machine,
+        id: &InstanceId,
+        members: &[&InstanceContainer],
+    ) -> Result<()> {
+        if self.identity.mounts.is_some() {
+            return Ok(());
         }
+
+        let open = OpenFiles::of(machine, members)?;
+        let mut identity = self.identity.clone();
+        identity.lucene_lock = open.lucene_lock()?;
+
+        // The search for databases reads from the task's files, so it runs only if it matters.
+        let device_change = machine.config.shares_kernel().then_some(Renumbering::SharedKernel);
+        if device_change.is_some() {
+            let volumes = volume_devices(machine, id)?.into_values().collect();
+            identity.sensitive_file = open.sensitive_file(volumes)?;
+        }
+
+        identity.admit(device_change)?;
         Ok(())
     }
 
@@ -143,12 +139,60 @@ impl TaskFiles {
             }
 
             identity.filesystems.push(FilesystemIdentity { minor: minor(device), keeps_inodes });
-            self.trees.push(TaskTree { member: member.clone(), filesystem, keeps_inodes, device });
+            self.trees.push(TaskTree { member: member.clone(), filesystem, keeps_inodes });
         }
 
         self.identity.containers.insert(member.number, identity);
         Ok(())
     }
+}
+
+/// Where to search for a task's open files that depend on what a copy changes.
+struct OpenFiles {
+    pids: Vec<i32>,
+    /// The `st_dev` of the roots and tmpfs mounts.
+    tree_devices: Vec<u64>,
+}
+
+impl OpenFiles {
+    fn of(machine: &Machine, members: &[&InstanceContainer]) -> Result<Self> {
+        let mut open = OpenFiles { pids: Vec::new(), tree_devices: Vec::new() };
+        for member in members {
+            open.pids.extend(machine.freezer(*member)?.pids()?);
+            for filesystem in machine.bundle(*member)?.filesystems() {
+                open.tree_devices.push(stat(&filesystem.mount)?.st_dev);
+            }
+        }
+        Ok(open)
+    }
+
+    /// Finds a lock of Lucene, which depends on its file's birth time. That changes only in trees,
+    /// which are copied file by file, so volumes aren't searched.
+    fn lucene_lock(&self) -> Result<Option<String>> {
+        let lock = find_lucene_lock(&self.pids, &self.tree_devices)
+            .context("failed to inspect the task's open files")?;
+        Ok(lock.map(|path| format!("{path:?}")))
+    }
+
+    /// Finds a locked file or a database, in the trees or on `devices`. Such a file may depend on
+    /// its device and inode numbers, in a volume too.
+    fn sensitive_file(&self, mut devices: Vec<u64>) -> Result<Option<String>> {
+        devices.extend(&self.tree_devices);
+        let file = find_sensitive_file(&self.pids, &devices)
+            .context("failed to inspect the task's open files")?;
+        Ok(file.map(|path| format!("{path:?}")))
+    }
+}
+
+/// Returns the `st_dev` of each of a task's mounted volumes.
+fn volume_devices(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, u64>> {
+    let mut devices = BTreeMap::new();
+    for (name, local) in volumes(machine, id)? {
+        if local.is_mounted() {
+            devices.insert(name, stat(local.mount_point())?.st_dev);
+        }
+    }
+    Ok(devices)
 }
 
 struct TmpfsUsage {

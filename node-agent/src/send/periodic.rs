@@ -225,7 +225,8 @@ fn find_blockers(
     let policy =
         assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
     if policy.is_some_and(|policy| !policy.allow_file_renumbering) {
-        candidate.files.check_renumbering(machine)?;
+        let members: Vec<_> = candidate.with_sidecars().map(|one| &one.member).collect();
+        candidate.files.check_renumbering(machine, id, &members)?;
     }
 
     let mut blockers = candidate.report.blockers.clone();

@@ -28,12 +28,13 @@ fn copied_files_keep_their_inodes_and_locks_need_consent() -> Result<()> {
     with_cluster("inodes", TWO_NODES, |cluster| {
         let before = start(cluster)?;
 
+        // The periodic check finds the locks before a dry run has prompted the full check.
+        crate::side_effects::wait_for_migratable(cluster, TASK, "no")?;
         let dry_run = cluster.ctl_output(&["migrate", TASK, "--dry-run"], b"")?;
         ensure!(
             !dry_run.status.success() && format!("{dry_run:?}").contains("/tmp/flock"),
             "{dry_run:?}"
         );
-        crate::side_effects::wait_for_migratable(cluster, TASK, "no")?;
         let refused = cluster.wait_for_migration(&cluster.migrate(TASK, &nodes(cluster)?.1)?)?;
         ensure!(refused.failure.contains("--allow-file-renumbering"), "{refused:?}");
 
