@@ -315,6 +315,11 @@ pub enum Refusal {
         /// The node that holds the same task's `other` volume.
         there: NodeName,
     },
+    #[error(
+        "{node} was drained while it received the volumes, and may go down at any time; repeat \
+         the import or restore, which then chooses another node"
+    )]
+    DrainedDuringImport { node: NodeName },
     /// A ready node can't be deleted without `--force`, because its machine may still be running.
     #[error(
         "node {node} is still ready; stop its agent and wait until it is lost, or use `--force` \

@@ -100,6 +100,7 @@ fn reason(refusal: &Refusal) -> Reason {
         R::VolumeNodeLost { .. }
         | R::NoFailover { .. }
         | R::VolumeUnavailable { .. }
+        | R::DrainedDuringImport { .. }
         | R::VolumesOnDifferentNodes { .. } => Reason::VolumeUnavailable,
         R::NoAddress { .. } => Reason::NoAddress,
         R::Trust(error) => trust_reason(error),

@@ -26,13 +26,14 @@ use super::stream::forward_until_error;
 use super::{Api, WriteOptions};
 
 /// The errors after which no retry will record an import's volumes.
-const FINAL_REFUSALS: [Reason; 6] = [
+const FINAL_REFUSALS: [Reason; 7] = [
     Reason::QuotaExceeded,
     Reason::PolicyDenied,
     Reason::LimitExceeded,
     Reason::NotFound,
     Reason::BeingDeleted,
     Reason::RequestIdReused,
+    Reason::VolumeUnavailable,
 ];
 
 /// Where one attempt of an import stores its volumes.
@@ -57,8 +58,9 @@ impl Import {
         }
         check_namespace(state, task.namespace()).map_err(refusal_status)?;
 
-        let (node, address, max_bytes) = import_target(state, &task)
-            .ok_or_else(|| no_node("no node is ready to import the volume; start a node agent"))?;
+        let (node, address, max_bytes) = import_target(state, &task).ok_or_else(|| {
+            no_node("no node is ready to import the volume; start a node agent, or uncordon a node")
+        })?;
         let start = internal::StoreVolumeStart {
             task: task.to_string(),
             name: rename_to.map(|id| id.name).unwrap_or_default(),
@@ -163,11 +165,11 @@ fn parse_stored(stored: &internal::StoredVolume) -> Result<ImportedVolume, Statu
 }
 
 /// Chooses the node for an imported volume: the node with the same task's other volumes, otherwise
-/// the schedulable node with the most free disk space. Also returns its agent's address, and how
-/// many bytes it may import.
+/// the schedulable node with the most free disk space, but never a draining node. Also returns its
+/// agent's address, and how many bytes it may import.
 fn import_target(state: &State, slot: &TaskId) -> Option<(NodeName, SocketAddr, u64)> {
     let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
-    let best = state.ready_nodes().max_by_key(|node| {
+    let best = state.ready_nodes().filter(|node| !node.draining).max_by_key(|node| {
         (others.contains(&&node.name), node.is_schedulable(), state.free(node).disk_bytes)
     })?;
 

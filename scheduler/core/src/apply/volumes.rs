@@ -240,7 +240,7 @@ pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
 /// volumes, or the task is already placed, all of them are recorded as detached (named like
 /// `data.1`) until a user attaches them.
 pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVolume]) -> OpResult {
-    state.require_node(node)?;
+    let is_drained = state.require_node(node)?.left_by_drain.is_some();
     let Some(first) = imported.first() else { return Ok(Reply::Done) };
     let slot = &first.id.task;
 
@@ -255,6 +255,12 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
     let dirs_in_use = known_dirs(state, node);
     if unrecorded.iter().any(|volume| dirs_in_use.contains(&volume.dir)) {
         return Err(stale_assumption("the imported volumes haven't been deleted or moved".into()));
+    }
+
+    // A drain that is under way moves the new volumes too. One that has finished has told its user
+    // that the machine may go, so the node must not become the only place of new data.
+    if is_drained && unrecorded.len() == imported.len() {
+        return Err(Refusal::DrainedDuringImport { node: node.clone() });
     }
 
     // The volumes stay together: either all get their requested names, or all are detached.
