@@ -214,7 +214,7 @@ pub struct Volume {
     /// The node that a user has asked to move the volume to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination: Option<NodeName>,
-    /// The Compose project whose workload last used the volume.
+    /// The Compose project of the workload that has, or last had, the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
 }

@@ -146,7 +146,12 @@ fn split_off_complete_replicas(volume: &mut Volume) -> Vec<Volume> {
             let at_ms = replica.at_ms.unwrap_or_default();
             let id = volume.id.clone();
             let new = Volume::new(id, replica.node, replica.dir, volume.size_bytes, at_ms);
-            separate.push(Volume { used: true, reserved_bytes: volume.reserved_bytes, ..new });
+            separate.push(Volume {
+                used: true,
+                reserved_bytes: volume.reserved_bytes,
+                project: volume.project.clone(),
+                ..new
+            });
         }
     }
     separate
@@ -273,11 +278,39 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
         let id = if keeps_names { id.clone() } else { id.detached(number) };
         state.info(&id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
+        let volume = with_slot_settings(state, volume);
         // The volume has data, so its node must never replace it with an empty one.
         state.put_volume(Volume { used: true, ..volume });
     }
 
     Ok(Reply::Done)
+}
+
+/// Gives a volume that enters a slot the slot's Compose project and disk reservation, which it
+/// needs before any task has used it. They come from the slot's workload, or else from the volume
+/// of the same name that the workload has left behind.
+fn with_slot_settings(state: &State, volume: Volume) -> Volume {
+    let slot = &volume.id.task;
+    let name = volume.id.base_name();
+    let previous = state.volumes().all_of_slot(slot).find(|other| other.id.base_name() == name);
+
+    let (project, reserve_bytes) = match (state.workload(&slot.workload), previous) {
+        (Some(workload), _) => {
+            let mount = workload.spec.template.volumes().find(|mount| mount.name == name);
+            let reserve = mount.and_then(|mount| mount.reserve);
+            (workload.labels.get(PROJECT_LABEL).cloned(), reserve.map(|reserve| reserve.0))
+        }
+        (None, Some(previous)) => {
+            let project = previous.project.clone().or_else(|| volume.project.clone());
+            let is_sparse = previous.reserved_bytes < previous.size_bytes;
+            (project, is_sparse.then_some(previous.reserved_bytes))
+        }
+        (None, None) => (volume.project.clone(), None),
+    };
+
+    // Only a placement raises a reservation, because it checks the node's capacity.
+    let reserved_bytes = volume.reserved_bytes.min(reserve_bytes.unwrap_or(u64::MAX));
+    Volume { reserved_bytes, project, ..volume }
 }
 
 fn volume_in_dir<'a>(state: &'a State, dir: &VolumeDir) -> Option<&'a Volume> {
@@ -352,12 +385,16 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
 
     let mut replaced = Vec::new();
     for Swap { volume, new_id } in swaps {
-        state.remove_volume(&volume.id);
+        let old_id = volume.id.clone();
         if let Some(current) = state.volume(&new_id) {
-            replaced.push(Volume { id: volume.id.clone(), ..current.clone() });
+            let current = Volume { id: old_id.clone(), ..current.clone() };
+            replaced.push(with_slot_settings(state, current));
         }
-        state.info(&new_id, "Attached", format!("attached from {}", volume.id));
-        state.put_volume(Volume { id: new_id, ..volume });
+        let attached = with_slot_settings(state, Volume { id: new_id, ..volume });
+
+        state.remove_volume(&old_id);
+        state.info(&attached.id, "Attached", format!("attached from {old_id}"));
+        state.put_volume(attached);
     }
 
     // Each replaced volume now has the former name of the volume that replaced it. If that is a
@@ -452,4 +489,62 @@ fn check_same_node(
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use dray_model::resources::MemoryBytes;
+    use dray_model::spec::VolumeMount;
+
+    use super::*;
+    use crate::command::Op;
+    use crate::testing::{cluster, run, workload_spec};
+
+    const SIZE_BYTES: u64 = 10 << 30;
+    const RESERVE_BYTES: u64 = 256 << 20;
+
+    fn import_as(state: &mut State, name: &str) {
+        let id: VolumeId = name.parse().unwrap();
+        let dir = VolumeDir::new(&id, state.applied(), Epoch(0));
+        let volumes = vec![ImportedVolume { id, dir, size_bytes: SIZE_BYTES }];
+        run(state, Op::ImportVolume { node: "node-1".parse().unwrap(), volumes }).unwrap();
+    }
+
+    fn settings<'a>(state: &'a State, name: &str) -> (Option<&'a str>, u64) {
+        let volume = state.volume(&name.parse().unwrap()).unwrap();
+        (volume.project.as_deref(), volume.reserved_bytes)
+    }
+
+    #[test]
+    fn imported_and_attached_volumes_get_the_settings_of_their_slot() {
+        let mut state = cluster(1);
+        let mount = serde_json::json!({"name": "data", "mountPath": "/data"});
+        let mount: VolumeMount = serde_json::from_value(mount).unwrap();
+        let mut spec = workload_spec();
+        spec.replicas = 0;
+        spec.template.containers[0].volumes.push(VolumeMount {
+            size: MemoryBytes(SIZE_BYTES),
+            reserve: Some(MemoryBytes(RESERVE_BYTES)),
+            ..mount
+        });
+
+        let name: WorkloadName = "db".parse().unwrap();
+        let labels = [(PROJECT_LABEL.to_owned(), "shop".to_owned())].into();
+        crate::apply::workloads::put_new(&mut state, &name, &labels, &spec);
+        let in_project = (Some("shop"), RESERVE_BYTES);
+
+        import_as(&mut state, "db-0/data");
+        assert_eq!(settings(&state, "db-0/data"), in_project);
+
+        // Without the workload, the volume that it has left behind has the settings.
+        state.remove_workload(&name);
+        import_as(&mut state, "db-0/data");
+        assert_eq!(settings(&state, "db-0/data.1"), in_project);
+
+        import_as(&mut state, "other-0/data");
+        assert_eq!(settings(&state, "other-0/data"), (None, SIZE_BYTES));
+        let id = "other-0/data".parse().unwrap();
+        run(&mut state, Op::AttachVolume { id, to: "db-0/data".parse().unwrap() }).unwrap();
+        assert_eq!(settings(&state, "db-0/data"), in_project);
+    }
 }
