@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dray_api::manifest::CheckedWorkload;
+use dray_model::namespace::explicit;
 use dray_model::spec::WorkloadSpec;
 use dray_model::{NodeName, TaskId, Volume, VolumeId, WorkloadName};
 use dray_proto::status::{Reason, with_message};
@@ -36,6 +37,17 @@ const ABSENT_ETAG: &str = "absent";
 
 /// A workload's name and the names of the volumes it mounts.
 type Mounts<'a> = (WorkloadName, Vec<&'a str>);
+
+/// Which workloads of the project's namespace mount which volumes.
+#[derive(Default)]
+struct NamespaceMounts<'a> {
+    /// The workloads that the Compose files define. Only these receive volumes.
+    services: Vec<Mounts<'a>>,
+    /// The workloads that don't come from the Compose files. They keep the volumes that they mount.
+    others: Vec<Mounts<'a>>,
+    /// The workloads as they are before the deployment.
+    current: Vec<Mounts<'a>>,
+}
 
 /// What a deployment does to its project's volumes.
 pub(super) struct VolumePlan {
@@ -66,12 +78,15 @@ impl VolumePlan {
         // Only the workloads that are generated from Compose services can receive a volume.
         let services: Vec<_> =
             project.workloads().filter(|workload| project.generates(&workload.name)).collect();
-        let service_mounts: Vec<_> =
-            services.iter().map(|service| mounts(&service.name, &service.spec)).collect();
-        let other_mounts = mounts_outside_services(project, state);
+        let current = state.workloads_in(project_name).filter(|workload| !workload.deleting);
+        let all_mounts = NamespaceMounts {
+            services: services.iter().map(|service| mounts(&service.name, &service.spec)).collect(),
+            others: mounts_outside_services(project, state),
+            current: current.map(|workload| mounts(&workload.name, &workload.spec)).collect(),
+        };
 
         let existing: Vec<&Volume> = state.volumes_in(project_name).collect();
-        let handovers = plan_handovers(project_name, &service_mounts, &other_mounts, &existing)
+        let handovers = plan_handovers(project_name, &all_mounts, &existing)
             .map_err(|problem| Reason::VolumeUnavailable.status(problem))?;
 
         // The project's workloads that lose or gain a volume must be deleted for the handover.
@@ -200,49 +215,41 @@ fn mounts_outside_services<'a>(project: &'a CheckedProject, state: &'a State) ->
 }
 
 /// Finds the project's volumes that their workload no longer mounts, and gives each to the workload
-/// that now mounts a volume of that name. Fails if two volumes would get the same ID.
-///
-/// Only the workloads in `service_mounts`, which the Compose files define, receive volumes. Those
-/// in `other_mounts` keep the volumes that they mount.
+/// that now mounts a volume of that name. Fails if a workload could get either of two volumes.
 fn plan_handovers(
     project: &str,
-    service_mounts: &[Mounts<'_>],
-    other_mounts: &[Mounts<'_>],
+    all_mounts: &NamespaceMounts<'_>,
     existing: &[&Volume],
 ) -> Result<Vec<VolumeHandover>, String> {
-    let is_mounted = |id: &VolumeId| {
-        service_mounts.iter().chain(other_mounts).any(|(workload, names)| {
-            id.task.workload == *workload && names.contains(&id.name.as_str())
-        })
-    };
+    let NamespaceMounts { services, others, current } = all_mounts;
 
     let mut handovers: Vec<VolumeHandover> = Vec::new();
     for volume in existing {
         let from = &volume.id;
+        let stays = is_mounted(from, services) || is_mounted(from, others);
         // The namespace may also hold volumes of the user's own workloads.
-        if volume.project.as_deref() != Some(project) || is_mounted(from) {
+        if volume.project.as_deref() != Some(project) || stays {
             continue;
         }
 
         let Some((workload, _)) =
-            service_mounts.iter().find(|(_, names)| names.contains(&from.name.as_str()))
+            services.iter().find(|(_, names)| names.contains(&from.name.as_str()))
         else {
             continue;
         };
 
         let task = TaskId { workload: workload.clone(), slot: from.task.slot };
         let to = VolumeId { task, name: from.name.clone() };
-        // The new workload keeps a volume that it already has.
         if existing.iter().any(|other| other.id == to) {
-            continue;
+            // A workload that goes on with the volume that it mounts today switches no data.
+            if is_mounted(&to, current) && !is_mounted(from, current) {
+                continue;
+            }
+            return Err(describe_ambiguity(from, &to, existing));
         }
 
         if let Some(other) = handovers.iter().find(|other| other.to == to) {
-            return Err(format!(
-                "the project has two volumes named {}: {} and {from}; choose one with `clusterctl \
-                 volume attach {from:#} {to:#}`",
-                from.name, other.from
-            ));
+            return Err(describe_ambiguity(&other.from, from, existing));
         }
 
         // All volumes of a task must be on one node. The first one stays where it is.
@@ -252,6 +259,40 @@ fn plan_handovers(
     }
 
     Ok(handovers)
+}
+
+fn is_mounted(id: &VolumeId, by: &[Mounts<'_>]) -> bool {
+    by.iter()
+        .any(|(workload, names)| id.task.workload == *workload && names.contains(&id.name.as_str()))
+}
+
+/// Tells the user how to choose between two volumes of one name, without deleting either.
+fn describe_ambiguity(first: &VolumeId, second: &VolumeId, existing: &[&Volume]) -> String {
+    format!(
+        "the project has two volumes named {}; rename the one that you don't need, and apply the \
+         project again. To use {first}, run `{}`. To use {second}, run `{}`",
+        first.name,
+        rename_command(second, existing),
+        rename_command(first, existing)
+    )
+}
+
+/// Returns the command that gives a volume an unused name. Its workload must be deleted first,
+/// because a volume that is in use can't be renamed.
+fn rename_command(id: &VolumeId, existing: &[&Volume]) -> String {
+    let mut unused = VolumeId { task: id.task.clone(), name: format!("{}-old", id.name) };
+    let mut number = 1;
+    while existing.iter().any(|other| other.id == unused) {
+        number += 1;
+        unused.name = format!("{}-old{number}", id.name);
+    }
+
+    format!("{} && clusterctl volume attach {id:#} {unused:#}", release_command(id))
+}
+
+/// Returns the command after which no task uses a volume.
+fn release_command(id: &VolumeId) -> String {
+    format!("clusterctl delete workload {} --ignore-not-found", explicit(&id.task.workload))
 }
 
 /// Returns the node where `task` has a volume, or else the one that an earlier handover has chosen
@@ -405,8 +446,8 @@ mod tests {
     use super::*;
 
     /// `existing` lists volumes as `VOLUME@NODE`, with a trailing `!` if Compose didn't create
-    /// them. In `wanted`, that marks a workload which isn't generated. All names are relative
-    /// to the namespace `shop`.
+    /// them. In `wanted`, that marks a workload which isn't generated, and `?` marks one as it is
+    /// before the deployment. All names are relative to the namespace `shop`.
     fn check(wanted: &[(&str, &[&str])], existing: &[&str]) -> Result<Vec<String>, String> {
         let volume = |text: &&str| {
             let (name, node) = text.trim_end_matches('!').split_once('@').unwrap();
@@ -417,15 +458,18 @@ mod tests {
         };
         let existing: Vec<Volume> = existing.iter().map(volume).collect();
 
-        let mut generated: Vec<Mounts<'_>> = Vec::new();
-        let mut others = Vec::new();
+        let mut all_mounts = NamespaceMounts::default();
         for (workload, names) in wanted {
-            let list = if workload.ends_with('!') { &mut others } else { &mut generated };
-            let name = qualify(workload.trim_end_matches('!'), "shop").parse().unwrap();
+            let list = match workload.chars().last() {
+                Some('!') => &mut all_mounts.others,
+                Some('?') => &mut all_mounts.current,
+                _ => &mut all_mounts.services,
+            };
+            let name = qualify(workload.trim_end_matches(['!', '?']), "shop").parse().unwrap();
             list.push((name, names.to_vec()));
         }
 
-        let planned = plan_handovers("shop", &generated, &others, &Vec::from_iter(&existing));
+        let planned = plan_handovers("shop", &all_mounts, &Vec::from_iter(&existing));
         let show = |one: &VolumeHandover| {
             let [from, to] = [&one.from, &one.to].map(|id| relative(&id.to_string(), "shop"));
             format!("{from} {to}@{}", one.node)
@@ -496,12 +540,26 @@ mod tests {
 
     #[test]
     fn never_replaces_or_guesses_a_volume() {
-        assert!(check(&[("web", &["up"])], &["app-0/up@n1", "web-0/up@n1"]).unwrap().is_empty());
-        assert!(
-            check(&[("web", &["up"])], &["a-0/up@n1", "b-0/up@n1"])
-                .unwrap_err()
-                .contains("two volumes named up")
-        );
+        let both = ["app-0/up@n1", "web-0/up@n1"];
+        assert!(check(&[("web", &["up"]), ("web?", &["up"])], &both).unwrap().is_empty());
+        assert!(check(&[("web", &["up"]), ("web?", &["up"]), ("app?", &["up"])], &both).is_err());
+
+        for existing in [both, ["app-0/up@n1", "web-0/up@n1!"], ["a-0/up@n1", "b-0/up@n1"]] {
+            let problem = check(&[("web", &["up"])], &existing).unwrap_err();
+            assert!(problem.contains("two volumes named up"), "{problem}");
+        }
+    }
+
+    #[test]
+    fn advised_renaming_leaves_one_volume_to_choose() {
+        let before = ["a-0/up@n1", "b-0/up@n1", "b-0/up-old@n1"];
+        let problem = check(&[("web", &["up"])], &before).unwrap_err();
+        let advice = "To use a-0.shop/up, run `clusterctl delete workload b.shop \
+                      --ignore-not-found && clusterctl volume attach b-0.shop/up b-0.shop/up-old2`";
+        assert!(problem.contains(advice), "{problem}");
+
+        let after = ["a-0/up@n1", "b-0/up-old@n1", "b-0/up-old2@n1"];
+        assert_eq!(check(&[("web", &["up"])], &after).unwrap(), ["a-0/up web-0/up@n1"]);
     }
 
     fn run(state: &mut State, op: Op) -> Result<Reply, Refusal> {
