@@ -18,7 +18,7 @@ use std::sync::Arc;
 use dray_api::manifest::CheckedWorkload;
 use dray_model::namespace::explicit;
 use dray_model::spec::WorkloadSpec;
-use dray_model::{NodeName, TaskId, Volume, VolumeId, WorkloadName};
+use dray_model::{Node, NodeName, TaskId, Volume, VolumeId, WorkloadName};
 use dray_proto::status::{Reason, with_message};
 use dray_proto::time::duration;
 use dray_proto::v1 as wire;
@@ -104,6 +104,15 @@ impl VolumePlan {
             notes.push(handover_note(from, to, &stopped));
         }
 
+        // A handover that fails halfway leaves the deleted workloads down, so check first.
+        let unavailable = |problem: String| Reason::VolumeUnavailable.status(problem);
+        for handover in &handovers {
+            handover.check_nodes(state).map_err(unavailable)?;
+        }
+        for name in workloads_to_delete.keys() {
+            check_can_stop(name, state).map_err(unavailable)?;
+        }
+
         notes.extend(new_volume_notes(&services, &handovers, state));
 
         Ok(VolumePlan { handovers, workloads_to_delete, notes })
@@ -140,6 +149,43 @@ impl VolumePlan {
 }
 
 impl VolumeHandover {
+    /// Fails if the volume, or one that it joins, is on a node that is unavailable, or if the
+    /// volume would have to move to a node that accepts none.
+    fn check_nodes(&self, state: &State) -> Result<(), String> {
+        let VolumeHandover { from, to, node: target, .. } = self;
+        let refuse = |why: String| Err(format!("can't reassign volume/{from} to {to}: {why}"));
+
+        for volume in state.volume(from).into_iter().chain(state.volumes().of_slot(&to.task)) {
+            let Volume { id, node, .. } = volume;
+            match state.node(node) {
+                Some(found) if found.is_responsive() => {}
+                Some(_) => {
+                    return refuse(format!(
+                        "volume/{id} is on {node}, which doesn't respond; apply the project again \
+                         when the node is back, or undo the change to its services"
+                    ));
+                }
+                None => {
+                    return refuse(format!(
+                        "volume/{id} is on deleted node {node}; to go on without its data, run \
+                         `{} && clusterctl delete volume {id:#}`",
+                        release_command(id)
+                    ));
+                }
+            }
+        }
+
+        let must_move = state.volume(from).is_some_and(|volume| volume.node != *target);
+        if must_move && !state.node(target).is_some_and(Node::is_schedulable) {
+            return refuse(format!(
+                "it must join the task's other volumes on {target}, which is unschedulable; run \
+                 `clusterctl describe node {target}` to see why"
+            ));
+        }
+
+        Ok(())
+    }
+
     /// Makes `op` conditional on the volume being the planned one, and on its new name being free.
     /// Attaching it would otherwise swap it with the volume that has that name.
     fn if_unchanged(&self, state: &State, op: Op) -> Result<Op, Status> {
@@ -156,6 +202,24 @@ impl VolumeHandover {
                 .status(format!("volume/{from} or volume/{to} has changed during this call"))),
         }
     }
+}
+
+/// Fails if the deletion of a workload would wait for a node that doesn't respond.
+fn check_can_stop(name: &WorkloadName, state: &State) -> Result<(), String> {
+    for task in state.tasks_of(name).filter(|task| !state.is_vacant(task)) {
+        if let Some(node) = &task.node
+            && !state.node(node).is_some_and(Node::is_responsive)
+        {
+            return Err(format!(
+                "can't stop workload/{name} to reassign volumes: task {} is on {node}, which \
+                 doesn't respond; apply the project again when the node is back, or undo the \
+                 change to its services",
+                task.id
+            ));
+        }
+    }
+
+    Ok(())
 }
 
 /// Announces a handover, and the workloads that are stopped for it.
@@ -574,19 +638,56 @@ mod tests {
         run(state, Op::ImportVolume { node: "n1".parse().unwrap(), volumes }).unwrap();
     }
 
-    #[test]
-    fn handover_is_refused_if_either_volume_has_changed() {
-        let node: NodeName = "n1".parse().unwrap();
+    /// Returns a cluster with the nodes `n1` and `n2`.
+    fn cluster() -> State {
+        let mut state = State::new("10.88.0.0/16".parse().unwrap());
+        register(&mut state, 1);
+        register(&mut state, 2);
+        state
+    }
+
+    fn register(state: &mut State, number: u8) {
         let info = Box::new(NodeInfo {
             boot_id: "boot-1".into(),
             labels: Labels::new(),
             capacity: ResourceAmounts::default(),
-            peer_address: ([10, 77, 0, 1], 7002).into(),
-            underlay_ip: [10, 77, 0, 1].into(),
+            peer_address: ([10, 77, 0, number], 7002).into(),
+            underlay_ip: [10, 77, 0, number].into(),
             capabilities: Capabilities::default(),
         });
-        let mut state = State::new("10.88.0.0/16".parse().unwrap());
-        run(&mut state, Op::RegisterNode { name: node.clone(), info }).unwrap();
+        run(state, Op::RegisterNode { name: format!("n{number}").parse().unwrap(), info }).unwrap();
+    }
+
+    #[test]
+    fn handover_is_refused_if_a_node_is_unavailable() {
+        let mut state = cluster();
+        let from: VolumeId = "app-0/up".parse().unwrap();
+        import(&mut state, &from);
+        let check_on = |node: &str, state: &State| {
+            let to = "web-0/up".parse().unwrap();
+            let node = node.parse().unwrap();
+            let handover = VolumeHandover { from: from.clone(), lineage: String::new(), to, node };
+            handover.check_nodes(state)
+        };
+        assert_eq!(check_on("n2", &state), Ok(()));
+
+        // A cordoned node keeps its volumes, but accepts no others.
+        for node in ["n1", "n2"] {
+            run(&mut state, Op::Cordon { node: node.parse().unwrap() }).unwrap();
+        }
+        assert_eq!(check_on("n1", &state), Ok(()));
+        assert!(check_on("n2", &state).unwrap_err().contains("unschedulable"));
+
+        let node: NodeName = "n1".parse().unwrap();
+        let session = state.session(&node).unwrap();
+        run(&mut state, Op::MarkNodeLost { node, session }).unwrap();
+        assert!(check_on("n1", &state).unwrap_err().contains("n1, which doesn't respond"));
+    }
+
+    #[test]
+    fn handover_is_refused_if_either_volume_has_changed() {
+        let node: NodeName = "n1".parse().unwrap();
+        let mut state = cluster();
 
         let from: VolumeId = "app-0/up".parse().unwrap();
         let to: VolumeId = "web-0/up".parse().unwrap();
