@@ -100,7 +100,7 @@ impl Deployment {
         for warning in &self.project.converted.warnings {
             self.out.report(Message::Warning(warning.to_string())).await?;
         }
-        for orphan in &self.project.orphans {
+        for orphan in self.project.orphans.iter().filter(|name| !self.volumes.deletes(name)) {
             self.out.report(Message::Orphan(orphan.to_string())).await?;
         }
         for note in &self.volumes.notes {

@@ -132,6 +132,11 @@ impl VolumePlan {
         Ok(())
     }
 
+    /// Whether a workload is deleted so that its volumes can be reassigned.
+    pub(super) fn deletes(&self, name: &WorkloadName) -> bool {
+        self.workloads_to_delete.contains_key(name)
+    }
+
     /// Returns the old and the new name of each volume that is reassigned.
     pub(super) fn reassigned(&self) -> Vec<(VolumeId, VolumeId)> {
         self.handovers.iter().map(|one| (one.from.clone(), one.to.clone())).collect()

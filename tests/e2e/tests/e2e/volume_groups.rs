@@ -158,6 +158,8 @@ fn compose_volume_follows_its_service() -> Result<()> {
                 cluster.ctl_output(&["apply", "--no-wait", "-f", &file.to_string_lossy()], b"")?;
             let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
             ensure!(done.status.success(), "{stderr}");
+            // Each workload that leaves the file loses a volume, and is deleted for that.
+            ensure!(!stderr.contains("orphaned"), "{stderr}");
 
             Ok(stderr)
         };
