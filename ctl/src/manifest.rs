@@ -132,9 +132,9 @@ impl Manifests {
         })
     }
 
-    /// Returns the kinds and names of the secrets and configs.
-    pub(crate) fn secrets(&self) -> impl Iterator<Item = SecretId> {
-        self.all.iter().filter_map(|manifest| {
+    /// Returns the kinds and names of the secrets and configs that come from Compose files.
+    pub(crate) fn generated_secrets(&self) -> impl Iterator<Item = SecretId> {
+        self.all.iter().filter(|manifest| manifest.is_generated()).filter_map(|manifest| {
             let kind = match manifest.document.definition {
                 Definition::Secret(_) => SecretKind::Secret,
                 Definition::Config(_) => SecretKind::Config,

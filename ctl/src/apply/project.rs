@@ -267,7 +267,7 @@ async fn check_owns_secrets(
     project: &Project,
     manifests: &Manifests,
 ) -> anyhow::Result<()> {
-    for id in manifests.secrets() {
+    for id in manifests.generated_secrets() {
         let Some(existing) = find(client, ObjectKind::of_secret(id.kind), &id.name).await? else {
             continue;
         };

@@ -44,8 +44,6 @@ pub(super) struct ApplyOptions {
     pub(super) mode: Option<PutMode>,
     /// Pull images even for a dry run.
     pub(super) pull: bool,
-    /// The Compose project that owns the secrets and configs which are created.
-    pub(super) project: String,
     /// Workloads that are applied next. They pick up changed secrets then, in one revision with
     /// their other changes.
     pub(super) deferred: BTreeSet<WorkloadName>,
@@ -340,7 +338,7 @@ impl Api {
                     values: self.cluster.vault().seal(&self.stale_snapshot(), id, entries)?,
                     mode: options.mode.unwrap_or(PutMode::Replace),
                     deferred: options.deferred.clone(),
-                    project: options.project.clone(),
+                    project: item.project.clone(),
                 };
                 Op::PutSecret(write)
             }

@@ -129,7 +129,7 @@ impl Deployment {
         let first_workload = items.partition_point(|item| item.workload().is_none());
         if first_workload > 0 {
             let deferred = self.project.workloads().map(|workload| workload.name.clone()).collect();
-            let options = ApplyOptions { deferred, ..self.options() };
+            let options = ApplyOptions { deferred, ..Default::default() };
             let results = self.apply(0..first_workload, options).await?;
             self.out.report_results(results).await?;
         }
@@ -141,7 +141,7 @@ impl Deployment {
         for position in first_workload..items.len() {
             self.wait_for_dependencies(position, &applied).await?;
 
-            let mut results = self.apply(position..position + 1, self.options()).await?;
+            let mut results = self.apply(position..position + 1, ApplyOptions::default()).await?;
             if let Some(Applied::Workload(response)) = results.last_mut()
                 && let Some(workload) = &mut response.workload
             {
@@ -157,15 +157,11 @@ impl Deployment {
         Ok(())
     }
 
-    fn options(&self) -> ApplyOptions {
-        ApplyOptions { project: self.project.converted.name.clone(), ..Default::default() }
-    }
-
     fn dry_run_options(&self) -> ApplyOptions {
         ApplyOptions {
             write: WriteOptions::without_request_id(true),
             reassigned: self.volumes.reassigned(),
-            ..self.options()
+            ..Default::default()
         }
     }
 

@@ -60,6 +60,17 @@ async fn project_is_checked_and_applied_in_order() {
     let secret = get::<wire::Secret>(admin.clone(), "db-env.shop").await.unwrap();
     assert_eq!(secret.status.unwrap().project, "shop");
 
+    // A secret that is only sent along with the project remains the user's.
+    let own = wire::Secret {
+        metadata: Some(wire::Metadata { name: "login.shop".into(), ..Default::default() }),
+        data: [("key".into(), "value".into())].into(),
+        ..Default::default()
+    };
+    let documents = vec![wire::Document { object: Some(wire::document::Object::Secret(own)) }];
+    apply(wire::ApplyComposeRequest { documents, ..request("") }).await.unwrap();
+    let secret = get::<wire::Secret>(admin.clone(), "login.shop").await.unwrap();
+    assert_eq!(secret.status.unwrap().project, "");
+
     let waiting = request("web: {image: i, depends_on: [db]}");
     let waiting = wire::ApplyComposeRequest { timeout: from_ms(500), ..waiting };
     assert_eq!(reason(apply(waiting).await), Reason::WaitTimeout);

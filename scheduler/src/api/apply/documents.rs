@@ -17,6 +17,9 @@ use crate::api::error::invalid;
 pub(in crate::api) struct Item {
     pub(super) object: Checked,
     pub(super) etag: String,
+    /// The Compose project that the document was generated from, if any. It owns a secret or config
+    /// that the document creates.
+    pub(in crate::api) project: String,
 }
 
 impl Item {
@@ -115,7 +118,7 @@ pub(super) fn validate_in_namespace(
             }
             Ok(object) => {
                 seen.insert(key);
-                items.push(Item { object, etag });
+                items.push(Item { object, etag, project: String::new() });
             }
         }
     }

@@ -53,9 +53,11 @@ impl CheckedProject {
         let mut items = validate_documents(definitions, &Origin::Messages)
             .map_err(|error| locate_error(error, &origins))?;
 
-        // The generated namespace must not replace one that somebody creates in the meantime.
         for (item, origin) in items.iter_mut().zip(&origins) {
-            if matches!(origin, ItemOrigin::Generated(manifest) if manifest.kind() == "Namespace") {
+            let ItemOrigin::Generated(manifest) = origin else { continue };
+            item.project.clone_from(&converted.name);
+            // The generated namespace must not replace one that somebody creates in the meantime.
+            if manifest.kind() == "Namespace" {
                 item.require_absent();
             }
         }
