@@ -21,9 +21,9 @@ use prune::PruneScope;
 use request::apply_manifests;
 
 use crate::connection::Connection;
-use crate::deletion::{parse_selector, wait_until_deleted};
+use crate::deletion::{DeleteOptions, delete_quietly, parse_selector, wait_until_deleted};
 use crate::manifest::{self, ComposeArgs, Manifests};
-use crate::object::{self, Object};
+use crate::object::{self, Object, ObjectSelection};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, enum_name, style};
 use crate::render::diff;
@@ -112,7 +112,7 @@ pub(crate) async fn run(
 
     // Pruning comes after the wait, so that a failed rollout leaves the old workloads running.
     if let Some(scope) = &prune_scope {
-        prune(args, scope, &orphans, &client, out).await?;
+        prune(args, scope, &manifests, &orphans, &client, out).await?;
     }
 
     if !args.dry_run
@@ -140,23 +140,35 @@ async fn print_objects(
     out.objects(&objects, style(args.output))
 }
 
-/// Deletes the workloads in `scope` that are no longer in the files. `orphans` are such workloads
-/// of the Compose project; each one that `scope` doesn't cover gets a warning.
+/// Deletes the workloads in `scope` that are no longer in the files, and if the scope is a Compose
+/// project, its obsolete secrets and configs. `orphans` are such workloads of the Compose project;
+/// each one that `scope` doesn't cover gets a warning.
 async fn prune(
     args: &ApplyOptions,
     scope: &PruneScope,
+    manifests: &Manifests,
     orphans: &[String],
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let pruned = scope.delete_absent(client, args.dry_run).await?;
-    for name in &pruned.names {
-        let line = format!("workload/{name} pruned{}", dry_suffix(args.dry_run));
-        // Machine-readable output must have stdout to itself, and notes go to stderr.
-        if args.output.is_human_readable() {
-            out.line(line)?;
-        } else {
-            out.note(line);
+    report_pruned(args, &pruned, out)?;
+
+    // A secret has no labels that a selector could match.
+    if args.selector.is_none() {
+        let mut former_users = Vec::new();
+        if args.dry_run {
+            former_users.extend(pruned.names.iter().cloned());
+            former_users.extend(manifests.workloads().map(|workload| workload.name().to_owned()));
+        }
+
+        let options = DeleteOptions { ignore_not_found: true, ..Default::default() };
+        for secrets in project::obsolete_secrets(client, manifests, &former_users).await? {
+            // The schedulers would refuse a dry run, in which the secrets are still in use.
+            if !args.dry_run {
+                delete_quietly(client, &secrets, options).await?;
+            }
+            report_pruned(args, &secrets, out)?;
         }
     }
 
@@ -167,6 +179,24 @@ async fn prune(
     if args.wait.is_enabled() && !args.dry_run {
         let gone = async |out: &mut Printer| wait_until_deleted(client, &pruned, out).await;
         with_timeout(client, "waiting for the deletion", out, gone).await?;
+    }
+
+    Ok(())
+}
+
+fn report_pruned(
+    args: &ApplyOptions,
+    pruned: &ObjectSelection,
+    out: &mut Printer,
+) -> std::io::Result<()> {
+    for name in &pruned.names {
+        let line = format!("{}/{name} pruned{}", pruned.kind.singular(), dry_suffix(args.dry_run));
+        // Machine-readable output must have stdout to itself, and notes go to stderr.
+        if args.output.is_human_readable() {
+            out.line(line)?;
+        } else {
+            out.note(line);
+        }
     }
 
     Ok(())

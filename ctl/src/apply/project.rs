@@ -281,6 +281,55 @@ async fn check_owns_secrets(
     Ok(())
 }
 
+/// Returns the secrets and configs that a Compose project has generated, that its files no longer
+/// have, and that nothing uses. `former_users` are workloads that don't count, because a dry run
+/// has only pretended to delete or update them.
+pub(crate) async fn obsolete_secrets(
+    client: &Client,
+    manifests: &Manifests,
+    former_users: &[String],
+) -> anyhow::Result<Vec<ObjectSelection>> {
+    let Some(project) = &manifests.project else { return Ok(Vec::new()) };
+    let within = Selection::default().in_namespace(&project.name);
+    let is_former = |user: &String| {
+        let workload = user.strip_prefix("workload/");
+        former_users.iter().any(|name| workload == Some(name.as_str()))
+    };
+
+    let mut obsolete = Vec::new();
+    for kind in [ObjectKind::Secret, ObjectKind::Config] {
+        let mut names = Vec::new();
+        for existing in object::select(client, kind, &within).await? {
+            let Some(status) = existing.as_secret() else { continue };
+            let name = existing.name();
+            let is_unused = status.used_by.iter().all(is_former);
+            if status.project == project.name && is_unused && !declares(manifests, kind, &name) {
+                names.push(name);
+            }
+        }
+        obsolete.push(ObjectSelection { kind, names });
+    }
+
+    Ok(obsolete)
+}
+
+/// Whether the files define the secret or config with the full name `name`, or refer to it as
+/// `external`.
+fn declares(manifests: &Manifests, kind: ObjectKind, name: &str) -> bool {
+    let is_defined = manifests
+        .all
+        .iter()
+        .any(|manifest| manifest.kind() == kind.singular() && manifest.name() == name);
+    let is_external = manifests.project.as_ref().is_some_and(|project| {
+        project.external.iter().any(|external| {
+            external.kind().eq_ignore_ascii_case(kind.singular())
+                && namespace::qualify(external.name(), &project.name) == name
+        })
+    });
+
+    is_defined || is_external
+}
+
 /// Returns the volumes that an earlier deletion has kept of the services in a Compose project's
 /// files.
 pub(crate) async fn kept_volumes(

@@ -1,5 +1,4 @@
-//! `apply --prune`: deletes the workloads that are no longer in the files. It deletes no other kind
-//! of object, and never a volume.
+//! Finds and deletes the workloads that `apply --prune` removes. Their volumes are always kept.
 
 use std::collections::BTreeSet;
 

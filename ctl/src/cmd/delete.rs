@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
+use dray_api::Object as _;
 use dray_client::Client;
-use dray_compose::Project;
 use dray_model::namespace::qualify;
 use dray_model::selector::Selector;
 use tonic::Code;
@@ -131,17 +131,17 @@ pub(crate) async fn run(
         project::check_owns_names(&client, manifests, out).await?;
     }
 
-    let project = manifests.and_then(|manifests| manifests.project);
+    let is_project = manifests.as_ref().is_some_and(|manifests| manifests.project.is_some());
     let options = DeleteOptions {
         dry_run: args.dry_run,
         force: args.force,
         volumes: args.volumes,
         // A Compose project may have been only partially applied.
-        ignore_not_found: args.ignore_not_found || project.is_some(),
+        ignore_not_found: args.ignore_not_found || is_project,
     };
     let mut exit_codes = delete_in_order(&client, targets, options, args.wait, out).await?;
-    if let Some(project) = &project {
-        exit_codes.push(clean_up_project(&client, project, options, out).await?);
+    if let Some(manifests) = &manifests {
+        exit_codes.extend(clean_up_project(&client, manifests, options, out).await?);
     }
 
     let first_failure = exit_codes.into_iter().find(|code| *code != ExitCode::SUCCESS);
@@ -202,27 +202,45 @@ async fn delete_in_order(
     Ok(exit_codes)
 }
 
-/// Deletes what remains of a Compose project after the objects in its files: its namespace, and
-/// with `--volumes`, the volumes that an earlier deletion of the project has kept.
+/// Deletes what remains of a Compose project after the objects in its files: the secrets and configs
+/// of its former services, its namespace, and with `--volumes`, the volumes that no workload has
+/// taken along. Returns the exit code of each step.
 async fn clean_up_project(
     client: &Client,
-    project: &Project,
+    manifests: &Manifests,
     options: DeleteOptions,
     out: &mut Printer,
-) -> anyhow::Result<ExitCode> {
-    let mut exit_code = ExitCode::SUCCESS;
+) -> anyhow::Result<Vec<ExitCode>> {
+    let Some(project) = &manifests.project else { return Ok(Vec::new()) };
+    let mut exit_codes = Vec::new();
+
+    let mut former_users = Vec::new();
+    if options.dry_run {
+        former_users.extend(manifests.workloads().map(|workload| workload.name().to_owned()));
+    }
+    for secrets in project::obsolete_secrets(client, manifests, &former_users).await? {
+        if options.dry_run {
+            // The schedulers would refuse, because the secrets may still be in use.
+            for name in &secrets.names {
+                out.line(format_args!("{}/{name} deleted (dry run)", secrets.kind.singular()))?;
+            }
+        } else {
+            exit_codes.push(delete_objects(client, &secrets, options, out).await?.exit_code);
+        }
+    }
+
     if options.volumes {
         let kept_volumes = project::kept_volumes(client, project).await?;
         // The `volumes` option is only for deleting a workload.
-        let volume_options = DeleteOptions { volumes: false, ..options };
-        exit_code = delete_objects(client, &kept_volumes, volume_options, out).await?.exit_code;
+        let options = DeleteOptions { volumes: false, ..options };
+        exit_codes.push(delete_objects(client, &kept_volumes, options, out).await?.exit_code);
     }
 
     if !options.dry_run {
         project::delete_namespace(client, project, out).await?;
     }
 
-    Ok(exit_code)
+    Ok(exit_codes)
 }
 
 fn is_secret(kind: ObjectKind) -> bool {

@@ -127,18 +127,34 @@ fn prune_deletes_only_selected_workloads_and_no_volume() -> Result<()> {
     })
 }
 
-/// A service of an inactive profile is still in the file, so it stays.
+/// A service of an inactive profile is still in the file, so it stays. Generated secrets go with
+/// their services.
 fn check_prune_of_a_project(cluster: &Cluster) -> Result<()> {
-    let service = "image: 'busybox:1', restart: always, deploy: { replicas: 0 }";
+    let service =
+        "image: 'busybox:1', restart: always, deploy: { replicas: 0 }, environment: [PASSWORD=a]";
     let kept =
         format!("services:\n  app: {{ {service} }}\n  tools: {{ {service}, profiles: [x] }}\n");
     let all = format!("{kept}  old: {{ {service} }}\n");
+    let names = |kind: &str| {
+        ctl(cluster, &format!("get {kind} -n site -o jsonpath={{.items[*].metadata.name}}"))
+    };
 
     cluster.ctl_with_stdin(&words("apply -f - -p site --profile x"), all.as_bytes())?;
-    cluster.ctl_with_stdin(&words("apply -f - -p site --prune"), kept.as_bytes())?;
+    ctl(cluster, "-n site secret create own --from-literal a=b")?;
+    for line in ["apply -f - -p site --prune --dry-run", "apply -f - -p site --prune"] {
+        let printed = cluster.ctl_with_stdin(&words(line), kept.as_bytes())?;
+        ensure!(printed.contains("secret/old-env.site pruned"), "{printed}");
+    }
 
-    let left = ctl(cluster, "get workloads -n site -o jsonpath={.items[*].metadata.name}")?;
+    let left = names("workloads")?;
     ensure!(left.trim() == "app.site tools.site", "{left}");
+    let left = names("secrets")?;
+    ensure!(left.trim() == "app-env.site own.site tools-env.site", "{left}");
+
+    ctl(cluster, "delete tools.site")?;
+    cluster.ctl_with_stdin(&words("delete -f - -p site"), kept.as_bytes())?;
+    let left = names("secrets")?;
+    ensure!(left.trim() == "own.site", "{left}");
 
     Ok(())
 }
