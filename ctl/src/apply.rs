@@ -43,7 +43,7 @@ pub(crate) struct ApplyOptions {
     #[arg(long)]
     diff: bool,
     /// Delete the workloads of -l, or of the Compose project, that aren't in the files
-    #[arg(long)]
+    #[arg(long, conflicts_with = "no_wait")]
     prune: bool,
     /// Label selector for --prune, which all of the files' workloads must match
     #[arg(short = 'l', long, value_name = "LABELS", requires = "prune")]
@@ -176,7 +176,7 @@ async fn prune(
         project::warn_about_orphan(name, out);
     }
 
-    if args.wait.is_enabled() && !args.dry_run {
+    if !args.dry_run {
         let gone = async |out: &mut Printer| wait_until_deleted(client, &pruned, out).await;
         with_timeout(client, "waiting for the deletion", out, gone).await?;
     }

@@ -536,6 +536,7 @@ mod tests {
             "rebalance --max-migrations 0",
             "apply -f a.yaml -l app=shop",
             "apply -f a.yaml --prune --selector=",
+            "apply -f a.yaml --prune --no-wait",
             "delete --selector=",
             "delete -f a.yaml -l app=shop",
             "get tasks -w --sort-by .node",

@@ -33,9 +33,9 @@ Missing images are pulled first. If any manifest is invalid or a pull fails, not
 Run `clusterctl explain` to see all manifest fields.
 
 --prune deletes workloads, and keeps their volumes. It looks in the namespaces of the files'
-workloads, once those are ready. A copy from `checkpoint restore --as` has its original's labels,
-and is pruned too. Without -l, it also deletes the secrets and configs that a Compose project has
-generated and no longer uses. Check first with --dry-run.";
+workloads, once those are ready, so it can't be combined with --no-wait. A copy from `checkpoint
+restore --as` has its original's labels, and is pruned too. Without -l, it also deletes the secrets
+and configs that a Compose project has generated and no longer uses. Check first with --dry-run.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
