@@ -322,35 +322,49 @@ fn declares(manifests: &Manifests, kind: ObjectKind, name: &str) -> bool {
         .any(|manifest| manifest.kind() == kind.singular() && manifest.name() == name);
     let is_external = manifests.project.as_ref().is_some_and(|project| {
         project.external.iter().any(|external| {
-            external.kind().eq_ignore_ascii_case(kind.singular())
-                && namespace::qualify(external.name(), &project.name) == name
+            external.manifest.kind().eq_ignore_ascii_case(kind.singular())
+                && namespace::qualify(external.manifest.name(), &project.name) == name
         })
     });
 
     is_defined || is_external
 }
 
-/// Returns the volumes that an earlier deletion has kept of the services in a Compose project's
-/// files.
+/// Returns the volumes of the services in a Compose project's files whose workloads are gone. That
+/// includes detached volumes, which stay under a service's former name when it is renamed.
 pub(crate) async fn kept_volumes(
     client: &Client,
+    manifests: &Manifests,
     project: &Project,
 ) -> anyhow::Result<ObjectSelection> {
     let within = Selection::default().in_namespace(&project.name);
     let workloads = client.list::<Workload>(&within).await?;
-    let volumes = client.list::<Volume>(&within).await?;
-    let is_kept = |volume: &&Volume| {
-        let owner = volume
-            .name()
-            .parse::<VolumeId>()
-            .map(|id| String::from(id.task.workload))
-            .unwrap_or_default();
-        volume.project == project.name
-            && declared_workload(project, &owner).is_some()
-            && workloads.iter().all(|workload| workload.name() != owner)
-    };
-    let names = volumes.iter().filter(is_kept).map(|volume| volume.name().into()).collect();
+    let declared_names = declared_volume_names(manifests);
+
+    let mut names = Vec::new();
+    for volume in client.list::<Volume>(&within).await? {
+        let id: VolumeId = volume.name().parse()?;
+        let owner = id.task.workload.as_str();
+        let is_declared =
+            declared_workload(project, owner).is_some() || declared_names.contains(id.base_name());
+        let has_workload = workloads.iter().any(|workload| workload.name() == owner);
+        if volume.project == project.name && is_declared && !has_workload {
+            names.push(volume.name().to_owned());
+        }
+    }
+
     Ok(ObjectSelection { kind: ObjectKind::Volume, names })
+}
+
+/// Returns the names of the volumes that the Compose services mount.
+fn declared_volume_names(manifests: &Manifests) -> BTreeSet<&str> {
+    let generated = manifests.all.iter().filter(|manifest| manifest.is_generated());
+    generated
+        .filter_map(|manifest| manifest.workload()?.spec.as_ref()?.template.as_ref())
+        .flat_map(|template| template.init_containers.iter().chain(&template.containers))
+        .flat_map(|container| &container.volumes)
+        .map(|mount| mount.name.as_str())
+        .collect()
 }
 
 /// Deletes the namespace of a deleted Compose project, if Compose created it and nothing is left in

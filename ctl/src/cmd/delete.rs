@@ -1,11 +1,14 @@
 //! `delete`: deletes workloads and other user-deletable objects.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use dray_api::Object as _;
-use dray_client::Client;
-use dray_model::namespace::qualify;
+use dray_client::{Client, Selection};
+use dray_model::VolumeId;
+use dray_model::namespace::{self, qualify};
 use dray_model::selector::Selector;
+use dray_proto::v1::Volume;
 use tonic::Code;
 
 use crate::apply::project;
@@ -86,8 +89,8 @@ pub(crate) struct Args {
     /// shut down
     #[arg(long)]
     force: bool,
-    /// Also delete the workloads' volumes. By default, they are kept and reused by a workload with
-    /// the same name
+    /// Also delete the workloads' volumes, including detached ones. By default, they are kept and
+    /// reused by a workload with the same name
     #[arg(long)]
     volumes: bool,
     #[command(flatten)]
@@ -173,6 +176,9 @@ async fn delete_in_order(
     wait: WaitFlags,
     out: &mut Printer,
 ) -> anyhow::Result<Vec<ExitCode>> {
+    // The volumes are listed first, because they may be gone right after their workloads.
+    let volumes =
+        if options.volumes { volumes_of(client, &targets.main.names).await? } else { Vec::new() };
     let main = delete_objects(client, &targets.main, options, out).await?;
     let mut exit_codes = vec![main.exit_code];
 
@@ -197,14 +203,45 @@ async fn delete_in_order(
         report_when_deleted(client, &main.deleted, wait, out).await?;
     }
 
+    let outcome = match (options.dry_run, wait.is_enabled()) {
+        (true, _) => "deleted (dry run)",
+        (false, true) => "deleted",
+        (false, false) => "is being deleted",
+    };
+    for id in volumes.iter().filter(|id| is_owned_by(id, &main.deleted.names)) {
+        out.line(format_args!("volume/{id} {outcome}"))?;
+    }
+
     // A namespace can be deleted only once the volumes of its workloads are gone.
     exit_codes.push(delete_and_wait(client, &targets.namespaces, options, wait, out).await?);
     Ok(exit_codes)
 }
 
-/// Deletes what remains of a Compose project after the objects in its files: the secrets and configs
-/// of its former services, its namespace, and with `--volumes`, the volumes that no workload has
-/// taken along. Returns the exit code of each step.
+/// Returns all volumes of the workloads with these full names, including detached ones.
+async fn volumes_of(client: &Client, workloads: &[String]) -> anyhow::Result<Vec<VolumeId>> {
+    let namespaces: BTreeSet<String> =
+        workloads.iter().map(|name| namespace::of(name).into()).collect();
+
+    let mut ids = Vec::new();
+    for namespace in &namespaces {
+        for volume in client.list::<Volume>(&Selection::default().in_namespace(namespace)).await? {
+            let id: VolumeId = volume.name().parse()?;
+            if is_owned_by(&id, workloads) {
+                ids.push(id);
+            }
+        }
+    }
+
+    Ok(ids)
+}
+
+fn is_owned_by(volume: &VolumeId, workloads: &[String]) -> bool {
+    workloads.iter().any(|name| name == volume.task.workload.as_str())
+}
+
+/// Deletes what remains of a Compose project after the objects in its files: the secrets and
+/// configs of its former services, its namespace, and with `--volumes`, the volumes that no
+/// workload has taken along. Returns the exit code of each step.
 async fn clean_up_project(
     client: &Client,
     manifests: &Manifests,
@@ -230,7 +267,7 @@ async fn clean_up_project(
     }
 
     if options.volumes {
-        let kept_volumes = project::kept_volumes(client, project).await?;
+        let kept_volumes = project::kept_volumes(client, manifests, project).await?;
         // The `volumes` option is only for deleting a workload.
         let options = DeleteOptions { volumes: false, ..options };
         exit_codes.push(delete_objects(client, &kept_volumes, options, out).await?.exit_code);

@@ -182,6 +182,19 @@ fn compose_volume_follows_its_service() -> Result<()> {
         wait_for_output(cluster, "exec web-0.shop -- cat /up/file", "photo")?;
         ensure!(cluster.volumes()?.len() == 2, "{:?}", cluster.volumes()?);
 
+        // A detached copy stays under the service's former name, and is deleted with the project.
+        let export = ["volume", "export", "web-0.shop/up", "-o", "-"];
+        let archive = cluster.ctl_output(&export, b"")?.stdout;
+        cluster.ctl_with_stdin(&["volume", "import", "web-0.shop/up", "-i", "-"], &archive)?;
+        apply(&apart)?;
+        wait_for_output(cluster, "exec app-0.shop -- cat /up/file", "photo")?;
+
+        let printed = cluster.ctl(&["delete", "-f", &file.to_string_lossy(), "--volumes"])?;
+        for name in ["app-0.shop/up", "db-0.shop/rows", "web-0.shop/up.1"] {
+            ensure!(printed.contains(&format!("volume/{name} deleted")), "{printed}");
+        }
+        ensure!(cluster.volumes()?.is_empty(), "{:?}", cluster.volumes()?);
+
         Ok(())
     })
 }
