@@ -539,6 +539,7 @@ mod tests {
             "apply -f a.yaml --prune --no-wait",
             "delete --selector=",
             "delete -f a.yaml -l app=shop",
+            "delete -f a.yaml --force",
             "get tasks -w --sort-by .node",
             "rebalance --dry-run settings --mode off",
             "checkpoint",

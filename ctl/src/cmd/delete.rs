@@ -87,7 +87,7 @@ pub(crate) struct Args {
     ignore_not_found: bool,
     /// Delete a node even if it is not marked lost or tasks are waiting for it. The machine must be
     /// shut down
-    #[arg(long)]
+    #[arg(long, conflicts_with = "files")]
     force: bool,
     /// Also delete the workloads' volumes, including detached ones. By default, they are kept and
     /// reused by a workload with the same name
