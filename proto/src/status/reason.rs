@@ -4,10 +4,10 @@
 use tonic::Code;
 
 macro_rules! reasons {
-    ($(#[doc = $meaning:literal] $reason:ident = $name:literal, $code:ident;)+) => {
+    ($($(#[doc = $meaning:literal])+ $reason:ident = $name:literal, $code:ident;)+) => {
         /// Why a call failed: the `reason` of a `google.rpc.ErrorInfo`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Reason { $(#[doc = $meaning] $reason),+ }
+        pub enum Reason { $($(#[doc = $meaning])+ $reason),+ }
 
         impl Reason {
             pub const ALL: &[Reason] = &[$(Reason::$reason),+];
@@ -24,7 +24,8 @@ macro_rules! reasons {
 
             /// The reason's description in the API reference.
             pub fn meaning(self) -> &'static str {
-                match self { $(Reason::$reason => $meaning.trim_start()),+ }
+                // Each line of a doc comment starts with a space, which separates the lines.
+                match self { $(Reason::$reason => concat!($($meaning),+).trim_start()),+ }
             }
         }
     };
@@ -51,7 +52,8 @@ reasons! {
     Compacted = "COMPACTED", OutOfRange;
     /// The awaited condition won't become true unless somebody intervenes. The message says why.
     ConditionFailed = "CONDITION_FAILED", FailedPrecondition;
-    /// The awaited condition wasn't true within the request's `timeout`. The message says what is missing.
+    /// The awaited condition wasn't true within the request's `timeout`. The message says what is
+    /// missing.
     WaitTimeout = "WAIT_TIMEOUT", Aborted;
 
     /// The object can't be deleted, because something uses it or it still has data.
@@ -66,9 +68,11 @@ reasons! {
     AuditLogIncomplete = "AUDIT_LOG_INCOMPLETE", FailedPrecondition;
     /// The task would not fit on any node, even an empty one.
     TooLarge = "TOO_LARGE", FailedPrecondition;
-    /// The change would exceed a namespace's quota, or a container lacks a request that the quota requires.
+    /// The change would exceed a namespace's quota, or a container lacks a request that the quota
+    /// requires.
     QuotaExceeded = "QUOTA_EXCEEDED", FailedPrecondition;
-    /// The namespace's policy doesn't allow the change. An operator of the whole cluster can change the policy.
+    /// The namespace's policy doesn't allow the change. An operator of the whole cluster can change
+    /// the policy.
     PolicyDenied = "POLICY_DENIED", FailedPrecondition;
     /// The change would exceed one of the cluster's fixed limits.
     LimitExceeded = "LIMIT_EXCEEDED", FailedPrecondition;
@@ -113,15 +117,18 @@ reasons! {
     NoLeader = "NO_LEADER", Unavailable;
     /// The write may or may not have been applied. Retry with the same `request_id`.
     OutcomeUnknown = "OUTCOME_UNKNOWN", Unavailable;
-    /// The leader has too many pending writes, or the user too many open calls. Nothing was changed; retry later.
+    /// The leader has too many pending writes, or the user too many open calls. Nothing was
+    /// changed; retry later.
     Overloaded = "OVERLOADED", ResourceExhausted;
     /// No node that could serve the request is ready.
     NoReadyNode = "NO_READY_NODE", Unavailable;
-    /// The scheduler has no data, and waits for `clusterctl cluster bootstrap` or `clusterctl scheduler add`.
+    /// The scheduler has no data, and waits for `clusterctl cluster bootstrap` or `clusterctl
+    /// scheduler add`.
     NotBootstrapped = "NOT_BOOTSTRAPPED", Unavailable;
     /// No scheduler responds at the address to be added.
     SchedulerUnreachable = "SCHEDULER_UNREACHABLE", FailedPrecondition;
-    /// The scheduler can't be added or removed: its settings or data don't fit, or the quorum would be lost.
+    /// The scheduler can't be added or removed: its settings or data don't fit, or the quorum would
+    /// be lost.
     MembershipRefused = "MEMBERSHIP_REFUSED", FailedPrecondition;
     /// A bootstrap is unsafe, because there are signs of an earlier cluster.
     BootstrapRefused = "BOOTSTRAP_REFUSED", FailedPrecondition;
@@ -131,7 +138,8 @@ reasons! {
     ClusterNotOnHold = "CLUSTER_NOT_ON_HOLD", FailedPrecondition;
     /// The cluster can't be resumed yet, because nodes haven't reported what they run.
     NodesMissing = "NODES_MISSING", FailedPrecondition;
-    /// The backup is damaged, has another key, or is from another cluster or an incompatible release.
+    /// The backup is damaged, has another key, or is from another cluster or an incompatible
+    /// release.
     BackupUnusable = "BACKUP_UNUSABLE", FailedPrecondition;
     /// A restore or a recovery is unsafe, because the cluster works, or a scheduler has newer data.
     RecoveryRefused = "RECOVERY_REFUSED", FailedPrecondition;
@@ -144,7 +152,8 @@ reasons! {
 
     /// Over REST only: no call has this path.
     NoSuchRoute = "NO_SUCH_ROUTE", NotFound;
-    /// Over REST only: the method or a header is wrong, or the body is too large or too slow. The HTTP status says which.
+    /// Over REST only: the method or a header is wrong, or the body is too large or too slow. The
+    /// HTTP status says which.
     InvalidHttpRequest = "INVALID_HTTP_REQUEST", InvalidArgument;
 
     /// Between daemons only: the call must go to the leader.
