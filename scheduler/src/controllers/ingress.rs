@@ -226,11 +226,8 @@ impl IngressController {
     /// The status is stored with the ingress's namespace. `errors` has the refused sections.
     async fn record_status(&self, errors: &Errors) -> Result<()> {
         let state = &self.cluster.handle().view(State::clone);
-        let (Some(caddy), Some(ingress_namespace)) =
-            (Caddy::find(state, &self.agents), state.namespace(ingress::NAMESPACE))
-        else {
-            return Ok(());
-        };
+        let Some(caddy) = Caddy::find(state, &self.agents) else { return Ok(()) };
+        let Some(ingress_namespace) = state.namespace(ingress::NAMESPACE) else { return Ok(()) };
 
         let stored = self.stored_routes(state)?;
         let sites = Site::all(state).collect::<Vec<_>>();

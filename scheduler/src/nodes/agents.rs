@@ -66,7 +66,8 @@ impl AgentChannels {
     /// # Errors
     /// Fails if the TLS certificates are invalid.
     pub fn channel(&self, node: &NodeName, address: SocketAddr) -> Result<Channel, Status> {
-        let (key, mut channels) = ((node.clone(), address), self.channels.lock());
+        let key = (node.clone(), address);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
