@@ -164,7 +164,9 @@ impl LowerEntry {
 
             let is_last =
                 !found.is_dir() || File::open(&path).is_ok_and(|directory| is_opaque(&directory));
-            directories.extend(found.is_dir().then_some(path));
+            if found.is_dir() {
+                directories.push(path);
+            }
             if is_last {
                 break;
             }

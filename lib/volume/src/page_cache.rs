@@ -153,7 +153,11 @@ fn cached_ranges(
 
     let mut ranges: Vec<Range<u64>> = Vec::new();
     let mut end = 0;
-    for window_start in (0..pages).step_by(WINDOW_PAGES).take_while(|_| should_continue()) {
+    for window_start in (0..pages).step_by(WINDOW_PAGES) {
+        if !should_continue() {
+            break;
+        }
+
         let window = window_start..pages.min(window_start + WINDOW_PAGES);
         for part in sys::resident_pages(file, window)?.chunks(PART_PAGES) {
             let start = end;

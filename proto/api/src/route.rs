@@ -244,8 +244,12 @@ impl Route {
 
     /// Converts the path of a field that a handler has refused to its spelling over REST.
     pub fn json_path(&self, path: &str) -> String {
-        let within_start = path.strip_prefix("start.").filter(|_| self.call.is_client_streaming());
-        json_path(&self.message, within_start.unwrap_or(path))
+        let path = if self.call.is_client_streaming() {
+            path.strip_prefix("start.").unwrap_or(path)
+        } else {
+            path
+        };
+        json_path(&self.message, path)
     }
 
     /// Whether the path may have the prefix `/v1/namespaces/NAME`.

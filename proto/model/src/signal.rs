@@ -23,7 +23,7 @@ pub struct UnknownSignal;
 /// Fails for a name that Linux doesn't have, or a number that isn't from 1 to 64.
 pub fn signal_number(text: &str) -> Result<i32, UnknownSignal> {
     if let Ok(number) = text.parse::<i32>() {
-        return (1..=RTMAX).contains(&number).then_some(number).ok_or(UnknownSignal);
+        return if (1..=RTMAX).contains(&number) { Ok(number) } else { Err(UnknownSignal) };
     }
 
     let upper = text.to_ascii_uppercase();

@@ -326,7 +326,9 @@ impl Template {
     /// Fills in the cluster's CPU baseline, unless systemd would hide it from the software.
     pub fn fill_in_cpu_baseline(&mut self, default: Option<CpuBaseline>) {
         let has_systemd = self.containers.iter().any(|container| container.systemd);
-        self.cpu_baseline = self.cpu_baseline.or(default.filter(|_| !has_systemd));
+        if !has_systemd {
+            self.cpu_baseline = self.cpu_baseline.or(default);
+        }
     }
 
     /// The main container's stop signal, unless its image decides. SIGTERM would only make systemd

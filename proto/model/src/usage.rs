@@ -86,7 +86,11 @@ impl NodeUsage {
         let mut all: Vec<&mut u64> =
             self.tasks.values_mut().chain([&mut self.other]).map(field).collect();
         let sum: u128 = all.iter().map(|value| u128::from(**value)).sum();
-        for value in all.iter_mut().filter(|_| sum > u128::from(most)) {
+        if sum <= u128::from(most) {
+            return;
+        }
+
+        for value in &mut all {
             **value = u64::try_from(u128::from(**value) * u128::from(most) / sum).unwrap_or(most);
         }
     }

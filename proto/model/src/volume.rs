@@ -142,7 +142,7 @@ impl VolumeDir {
     /// The creation time and the import's number, which the directories of one attempt of an import
     /// share. `None` if the directory wasn't created by an import.
     pub fn import_attempt(&self) -> Option<&str> {
-        self.0.rsplit('.').next().filter(|_| self.is_imported())
+        if self.is_imported() { self.0.rsplit('.').next() } else { None }
     }
 
     /// Whether the directory was created by the import with this number.

@@ -85,9 +85,8 @@ impl Workload {
     /// is being deleted.
     pub fn slots(&self) -> Vec<u32> {
         match self.spec.kind {
-            WorkloadKind::Daemon => {
-                self.daemon_slots.keys().copied().filter(|_| !self.deleting).collect()
-            }
+            WorkloadKind::Daemon if self.deleting => Vec::new(),
+            WorkloadKind::Daemon => self.daemon_slots.keys().copied().collect(),
             WorkloadKind::Service | WorkloadKind::Job | WorkloadKind::Cron => {
                 (0..self.wanted()).collect()
             }
@@ -148,7 +147,10 @@ impl Workload {
 
     /// Number of surge tasks that run in addition to the replicas during a rolling update.
     pub fn surge(&self) -> u32 {
-        self.rollout.filter(|_| self.spec.replicas > 0).map_or(0, |rollout| rollout.surge)
+        if self.spec.replicas == 0 {
+            return 0;
+        }
+        self.rollout.map_or(0, |rollout| rollout.surge)
     }
 
     /// The latest run of a job. A `cron` workload may not have run yet.

@@ -57,8 +57,12 @@ pub struct Backup {
 impl Backup {
     /// How much the running backup has read, as far as the leader has recorded.
     pub fn read_bytes(&self) -> u64 {
+        if !self.is_enabled() {
+            return 0;
+        }
+
         let progress = self.last.progress.filter(|progress| progress.inputs == self.inputs);
-        progress.filter(|_| self.is_enabled()).map_or(0, |progress| progress.read_bytes)
+        progress.map_or(0, |progress| progress.read_bytes)
     }
 
     /// Whether a requested run is waiting for the first attempt of this backup.

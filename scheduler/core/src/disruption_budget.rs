@@ -35,8 +35,11 @@ impl<'a> DisruptionBudgets<'a> {
     /// Returns the remaining disruption budget of a task's workload. `None` if the task is already
     /// unavailable and so needs no budget.
     fn left_for(&mut self, task: &'a Task) -> Option<&mut u32> {
-        let workload =
-            self.state.workload(&task.id.workload).filter(|_| is_available(self.state, task))?;
+        let workload = self.state.workload(&task.id.workload)?;
+        if !is_available(self.state, task) {
+            return None;
+        }
+
         Some(
             self.left
                 .entry(&workload.name)

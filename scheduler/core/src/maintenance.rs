@@ -180,7 +180,11 @@ fn quorum_blocker(
     node: &Node,
     observed: &Observation,
 ) -> Option<String> {
-    let own = scheduler_on(state, node).filter(|_| !spec.allow_outage)?;
+    if spec.allow_outage {
+        return None;
+    }
+
+    let own = scheduler_on(state, node)?;
     let all = state.members().voters().count();
     let left = substitutes(state, own, observed).count();
     (2 * left <= all).then(|| {

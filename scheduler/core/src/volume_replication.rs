@@ -153,7 +153,11 @@ impl<'a> VolumeGroup<'a> {
         let slot = &self.first().id.task;
         let is_carried =
             !self.first().id.is_detached() && state.carried_volumes(slot).next().is_some();
-        state.task(slot).filter(|_| is_carried).is_none_or(|task| {
+        if !is_carried {
+            return true;
+        }
+
+        state.task(slot).is_none_or(|task| {
             let has_stopped = task.observed.phase == TaskPhase::Stopped || state.has_exited(task);
             (task.node.is_none() || has_stopped) && !state.is_fenced(task)
         })
@@ -167,10 +171,10 @@ impl<'a> VolumeGroup<'a> {
     /// The spec of the workload that uses this volume group.
     pub(crate) fn spec(&self) -> Option<&'a WorkloadSpec> {
         let id = &self.first().id;
-        self.state
-            .workload(&id.task.workload)
-            .filter(|_| !id.is_detached())
-            .map(|workload| &workload.spec)
+        if id.is_detached() {
+            return None;
+        }
+        self.state.workload(&id.task.workload).map(|workload| &workload.spec)
     }
 
     /// The task that the volumes are named after.

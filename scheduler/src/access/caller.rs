@@ -154,7 +154,11 @@ impl Caller {
 
     /// Returns the namespaces that the call is restricted to, or `None` if it isn't.
     pub fn visible_namespaces(&self) -> Option<BTreeSet<String>> {
-        let role = self.claim.right.role().filter(|_| self.is_restricted())?;
+        if !self.is_restricted() {
+            return None;
+        }
+
+        let role = self.claim.right.role()?;
         Some(self.identity.spec.namespaces(role).map(String::from).collect())
     }
 

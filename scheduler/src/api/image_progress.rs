@@ -22,7 +22,11 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the first container image that a task in phase `Preparing` needs and its node doesn't
 /// have yet.
 pub(super) fn missing_image<'s>(state: &'s State, task: &Task) -> Option<&'s Image> {
-    let node = task.node.as_ref().filter(|_| task.observed.phase == TaskPhase::Preparing)?;
+    if task.observed.phase != TaskPhase::Preparing {
+        return None;
+    }
+
+    let node = task.node.as_ref()?;
     let containers = &state.template_of(task)?.containers;
     containers
         .iter()

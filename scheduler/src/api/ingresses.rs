@@ -93,7 +93,11 @@ impl Kind for wire::Ingress {
 
     fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
         let has_workloads = changes.iter().any(|change| matches!(change, Change::Workload(_)));
-        state.ingress_hosts().keys().filter(|_| has_workloads).cloned().collect()
+        if has_workloads {
+            state.ingress_hosts().keys().cloned().collect()
+        } else {
+            BTreeSet::new()
+        }
     }
 
     fn namespace(state: &State, host: &String) -> Option<String> {

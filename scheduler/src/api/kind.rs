@@ -137,7 +137,7 @@ impl<'a> View<'a> {
         let metadata = object.metadata_mut();
         metadata.name = K::name_of(id);
 
-        let within = K::IS_NAMESPACED.then(|| K::namespace(self.state, id)).flatten();
+        let within = if K::IS_NAMESPACED { K::namespace(self.state, id) } else { None };
         metadata.namespace = within.filter(|name| name != namespace::DEFAULT).unwrap_or_default();
         metadata.labels.clone_from(K::labels(self.state, record));
         metadata.etag = self.state.etag(&K::change(id)).unwrap_or_default();

@@ -204,9 +204,11 @@ async fn install_key(cluster: &Cluster) -> anyhow::Result<()> {
         "cluster.key has key {own}, but the cluster uses key {needed}; replace the file"
     );
 
-    match trust.rotation.filter(|_| own == needed) {
-        Some(rotation) => spawn_blocking(move || vault.install(&rotation.key)).await?,
-        None => Ok(()),
+    match trust.rotation {
+        Some(rotation) if own == needed => {
+            spawn_blocking(move || vault.install(&rotation.key)).await?
+        }
+        Some(_) | None => Ok(()),
     }
 }
 

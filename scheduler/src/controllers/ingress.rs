@@ -435,7 +435,10 @@ fn new_problem(
 
 /// A digest of what the configuration and the status depend on. `None` if there is nothing to do.
 fn digest_of_inputs(state: &State) -> Option<u64> {
-    dray_scheduler_core::ingress::workload(state).filter(|_| !state.identity().is_on_hold())?;
+    if dray_scheduler_core::ingress::workload(state).is_none() || state.identity().is_on_hold() {
+        return None;
+    }
+
     let task =
         dray_scheduler_core::ingress::task(state).map(|task| (task.epoch, task.observed.restarts));
     let values = [config_id(), routes_id()]

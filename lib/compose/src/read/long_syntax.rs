@@ -63,8 +63,10 @@ fn pairs(node: &mut Node, separators: &[char]) -> Result {
 fn depends_on(node: &mut Node) -> Result {
     let is_short = node.items().is_ok();
     pairs(node, &[])?;
-    for need in node.children_mut().into_iter().filter(|_| is_short) {
-        *need = need.with_keys(&[("condition", "service_started"), ("required", "true")]);
+    if is_short {
+        for need in node.children_mut() {
+            *need = need.with_keys(&[("condition", "service_started"), ("required", "true")]);
+        }
     }
     Ok(())
 }

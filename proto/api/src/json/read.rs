@@ -26,8 +26,10 @@ const LIST: &str = "a list: one `- item` per line, or [item, item]";
 /// bytes field.
 pub fn read(node: &Node, of: &MessageDescriptor) -> Result<DynamicMessage, Vec<Problem>> {
     let mut reader = Reader { problems: Vec::new() };
-    let message = reader.read_message(node, of, "");
-    message.filter(|_| reader.problems.is_empty()).ok_or(reader.problems)
+    match reader.read_message(node, of, "") {
+        Some(message) if reader.problems.is_empty() => Ok(message),
+        Some(_) | None => Err(reader.problems),
+    }
 }
 
 struct Reader {

@@ -55,9 +55,10 @@ impl Path {
         read: impl FnOnce(&mut Path) -> Option<T>,
     ) -> Result<T, ValidationError> {
         let mut at = Path { path: root.into(), violations: Vec::new() };
-        read(&mut at)
-            .filter(|_| at.violations.is_empty())
-            .ok_or(ValidationError { violations: at.violations })
+        match read(&mut at) {
+            Some(value) if at.violations.is_empty() => Ok(value),
+            Some(_) | None => Err(ValidationError { violations: at.violations }),
+        }
     }
 
     /// Reads the field with the Rust name `name`.
@@ -86,8 +87,11 @@ impl Path {
 
     /// Appends a list index such as `[0]`, or a field's name in camelCase.
     fn push(&mut self, name: &str) {
+        if !name.starts_with('[') {
+            self.path.push('.');
+        }
+
         let mut words = name.trim_start_matches("r#").split('_');
-        self.path.extend((!name.starts_with('[')).then_some('.'));
         self.path.extend(words.next());
         self.path.extend(words.map(|word| {
             if word == "ip" { "IP".into() } else { word[..1].to_uppercase() + &word[1..] }

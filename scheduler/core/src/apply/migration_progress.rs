@@ -106,7 +106,11 @@ fn mark_frozen(state: &mut State, migration: Migration) {
     let id = migration.id;
     advance(state, migration, MigrationPhase::Frozen);
     let frozen = state.migration(id).is_some_and(|m| m.phase == MigrationPhase::Frozen);
-    let members = migration_group::members_of(state, id).filter(|_| frozen).unwrap_or_default();
+    if !frozen {
+        return;
+    }
+
+    let members = migration_group::members_of(state, id).unwrap_or_default();
     let longest_ms =
         members.iter().map(|m| m.params.freeze_timeout_ms(m.forced)).max().unwrap_or_default();
 

@@ -213,7 +213,10 @@ pub(super) fn abort(state: &mut State, id: MigrationId, failure: &str) -> OpResu
     } else {
         MigrationResult::NodeLost
     };
-    abort_undecided(state, id, result, failure)
-        .then_some(Reply::Done)
-        .ok_or(Refusal::MigrationDecided { id, phase })
+
+    if abort_undecided(state, id, result, failure) {
+        Ok(Reply::Done)
+    } else {
+        Err(Refusal::MigrationDecided { id, phase })
+    }
 }

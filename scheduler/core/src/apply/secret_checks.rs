@@ -88,7 +88,8 @@ fn values_of<'s>(state: &'s State, source: &SecretRef) -> Result<&'s SealedValue
         )
     };
     let secret = state.secret(id).ok_or_else(unknown)?;
-    let values = source.pin.and_then(|_| secret.version(source)).unwrap_or(&secret.values);
+    let pinned = if source.pin.is_some() { secret.version(source) } else { None };
+    let values = pinned.unwrap_or(&secret.values);
     let Some(missing) = source.key.as_ref().filter(|key| !values.contains_key(*key)) else {
         return Ok(values);
     };

@@ -34,7 +34,11 @@ impl SecretChange<'_> {
         template.with_pins(|source, on_change| {
             let old = source.fingerprint(self.old);
             let new = source.fingerprint(self.new);
-            new.filter(|_| source.id == *self.id && on_change == which && old != new).or(source.pin)
+            if source.id == *self.id && on_change == which && old != new {
+                new.or(source.pin)
+            } else {
+                source.pin
+            }
         })
     }
 }

@@ -14,7 +14,9 @@ pub(super) fn changed_fields(old: &Workload, new: &Workload) -> Vec<String> {
     if old.spec != new.spec {
         fields = differences("", &json!(old.spec), &json!(new.spec));
     }
-    fields.extend((old.labels != new.labels).then(|| "labels".to_owned()));
+    if old.labels != new.labels {
+        fields.push("labels".to_owned());
+    }
     fields
 }
 
@@ -26,7 +28,9 @@ pub fn changed_object_fields(old: &ObjectDefinition, new: &ObjectDefinition) -> 
     let mut fields: Vec<String> =
         paths.iter().filter_map(|path| Some(path.split_once('.')?.1.into())).collect();
 
-    fields.extend((old.labels != new.labels).then(|| "labels".to_owned()));
+    if old.labels != new.labels {
+        fields.push("labels".to_owned());
+    }
     fields
 }
 

@@ -103,11 +103,11 @@ pub(super) fn with_default_limits(
 /// autoscaling.
 fn with_autoscaled_replicas(spec: WorkloadSpec, old: Option<&Workload>) -> WorkloadSpec {
     let present = old.map(|old| old.spec.replicas).filter(|replicas| *replicas > 0);
-    let scaled = spec
-        .autoscaling
-        .filter(|_| spec.replicas > 0)
-        .map(|policy| policy.clamp(present.unwrap_or(spec.replicas)));
-    WorkloadSpec { replicas: scaled.unwrap_or(spec.replicas), ..spec }
+    let replicas = match spec.autoscaling {
+        Some(policy) if spec.replicas > 0 => policy.clamp(present.unwrap_or(spec.replicas)),
+        Some(_) | None => spec.replicas,
+    };
+    WorkloadSpec { replicas, ..spec }
 }
 
 pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32) -> OpResult {

@@ -314,9 +314,11 @@ impl<'a> Planner<'a> {
         source_cores: f32,
     ) -> f32 {
         let bytes = constraints.needs.volumes.bytes_to_send_to(target);
-        let Some(source) = constraints.needs.source_node.as_ref().filter(|_| bytes > 0) else {
+        if bytes == 0 {
             return 0.0;
-        };
+        }
+
+        let Some(source) = constraints.needs.source_node.as_ref() else { return 0.0 };
         let time = transfer_time(bytes, self.rates.between(source, target));
         self.scaled(PRICE_PER_COPYING_S * time.as_secs_f32(), source_cores)
     }

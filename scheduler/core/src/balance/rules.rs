@@ -156,7 +156,7 @@ pub(super) fn migrate_away<'a>(
         ranking.nodes().find(|node| planner.is_eligible_target(&ranking.constraints, node));
     let target = target.ok_or_else(|| format!("no other node can run it: {}", ranking.tally()))?;
     let is_planned = planner.migrate(task, &target.name, reason.clone());
-    is_planned.then_some(()).ok_or_else(|| "the plan has reached its migration limit".into())
+    if is_planned { Ok(()) } else { Err("the plan has reached its migration limit".into()) }
 }
 
 /// Migrates tasks to preferred nodes and improves their spread. This is how a new node receives

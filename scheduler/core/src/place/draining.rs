@@ -162,9 +162,10 @@ fn deviation_from_precopy(
         Departure::MakeRoom(_) => return None,
         Departure::Checkpoint(_) => (DrainMethod::Checkpoint, too_slow(slot)),
         Departure::Migrate if slot.is_late => (DrainMethod::Late, too_slow(slot)),
-        Departure::Migrate => {
-            slot.overrides.mode.map(|_| (DrainMethod::PostCopy, too_slow(slot)))?
+        Departure::Migrate if slot.overrides.mode.is_some() => {
+            (DrainMethod::PostCopy, too_slow(slot))
         }
+        Departure::Migrate => return None,
     })
 }
 

@@ -281,7 +281,7 @@ impl<'a> ClusterSnapshot<'a> {
         when: Horizon,
         read: impl Fn(&NodeAllocation) -> T,
     ) -> [T; 3] {
-        let leaving = self.leaving.get(node).filter(|_| when == Horizon::AfterDepartures);
+        let leaving = if when == Horizon::AfterDepartures { self.leaving.get(node) } else { None };
         [Some(self.state.usage(node)), self.arriving.get(node), leaving]
             .map(|part| part.map(&read).unwrap_or_default())
     }

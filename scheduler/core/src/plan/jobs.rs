@@ -117,11 +117,12 @@ fn deadline_failure(workload: &Workload, run: &JobRun, now_ms: u64) -> Option<St
 
 /// Deletes a finished job once its `ttlAfterFinished` has expired. The job's volumes are kept.
 fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Plan) {
-    let ttl_after_finished = workload.spec.job.as_ref().and_then(|job| job.ttl_after_finished);
-    let Some(ttl_after_finished) = ttl_after_finished.filter(|_| workload.spec.cron.is_none())
-    else {
+    if workload.spec.cron.is_some() {
         return;
-    };
+    }
+
+    let ttl_after_finished = workload.spec.job.as_ref().and_then(|job| job.ttl_after_finished);
+    let Some(ttl_after_finished) = ttl_after_finished else { return };
 
     if Duration::from_millis(now_ms.saturating_sub(ended_ms)) >= ttl_after_finished {
         let object = Change::Workload(workload.name.clone());

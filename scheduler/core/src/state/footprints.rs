@@ -83,7 +83,9 @@ impl Footprints {
 
         self.cluster.replace(old, new);
         replace_in(&mut self.objects, key, old, new);
-        if let Some(name) = namespace::of_object(key).filter(|_| !key.starts_with("namespace/")) {
+        if let Some(name) = namespace::of_object(key)
+            && !key.starts_with("namespace/")
+        {
             replace_in(&mut self.namespaces, name, old, new);
         }
     }

@@ -68,6 +68,7 @@ impl StateTables {
         let revisions = self.templates.get(&id.workload);
         let template = self.tasks.get(id).and_then(|task| revisions?.get(&task.revision));
         let carries = template.is_some_and(|template| template.has_volumes());
-        self.volumes.of_slot(id).filter(move |_| carries)
+        let volumes = if carries { Some(self.volumes.of_slot(id)) } else { None };
+        volumes.into_iter().flatten()
     }
 }

@@ -118,8 +118,8 @@ impl Caddy {
         let read = async {
             let mut responses = self.agent.clone().logs(request).await?.into_inner();
             let mut log = String::new();
-            while let Some(response) =
-                responses.message().await?.filter(|_| log.len() < RESPONSE_BYTES_MAX)
+            while let Some(response) = responses.message().await?
+                && log.len() < RESPONSE_BYTES_MAX
             {
                 log.extend(response.lines.iter().map(|line| String::from_utf8_lossy(&line.text)));
             }

@@ -126,8 +126,11 @@ impl Routes {
             .0
             .get(victim)
             .filter(|text| namespace != other && text.starts_with("https://"))?;
-        let (_, content) =
-            self.pem_of(self.file.0.get(owner)?).filter(|_| self.pem_of(text).is_none())?;
+        if self.pem_of(text).is_some() {
+            return None;
+        }
+
+        let (_, content) = self.pem_of(self.file.0.get(owner)?)?;
         certificates::names(content)?.iter().any(|name| overlap(name, host)).then_some(host)
     }
 

@@ -164,7 +164,7 @@ impl<'a> Adoption<'a> {
         let mut newest = BTreeMap::new();
         for (_, report) in &self.ahead_reports {
             for (name, reported) in &report.workloads {
-                let logged = self.old.workload(name).filter(|_| self.is_late(report));
+                let logged = if self.is_late(report) { self.old.workload(name) } else { None };
                 newest.entry(name).or_insert_with(|| {
                     logged.map_or_else(|| WorkloadSettings::clone(reported), Workload::settings)
                 });
