@@ -181,7 +181,10 @@ impl Api {
     /// that none of them has revoked the caller's access.
     async fn read_barrier(&self) -> Result<(), Status> {
         self.cluster.read_barrier().await?;
-        self.caller.iter().try_for_each(|caller| caller.confirm())
+        if let Some(caller) = &self.caller {
+            caller.confirm()?;
+        }
+        Ok(())
     }
 
     /// Returns this scheduler's state, which needs no leader.

@@ -167,10 +167,14 @@ impl NodeNetwork {
         }
 
         if elsewhere.is_empty() {
-            Ok(())
-        } else {
-            self.with_conntrack(|table| elsewhere.iter().try_for_each(|flow| table.insert(flow)))
+            return Ok(());
         }
+        self.with_conntrack(|table| {
+            for flow in elsewhere {
+                table.insert(flow)?;
+            }
+            Ok(())
+        })
     }
 
     /// Adds the routing rules for the gateways' routes again. systemd-networkd deletes rules that

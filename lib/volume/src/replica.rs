@@ -275,7 +275,10 @@ impl LocalReplica {
             for replica in group.iter() {
                 replica.files.roll_forward()?;
             }
-            return group.iter_mut().try_for_each(Self::finish_commit);
+            for replica in group.iter_mut() {
+                replica.finish_commit()?;
+            }
+            return Ok(());
         }
 
         Self::commit_in_two_phases(group, &pending_holes)

@@ -127,7 +127,7 @@ impl BlockTrace {
     /// Calls `each` for every block I/O request traced since the last call. Other trace lines, such
     /// as buffer overrun notices, are skipped, because comparing with the device's I/O counters
     /// reveals every loss anyway.
-    pub(crate) fn drain(&mut self, each: impl FnMut(BlockRequest)) -> io::Result<()> {
+    pub(crate) fn drain(&mut self, mut each: impl FnMut(BlockRequest)) -> io::Result<()> {
         match self.pipe.read_to_end(&mut self.unparsed) {
             Err(cause) if cause.kind() != io::ErrorKind::WouldBlock => return Err(cause),
             Ok(_) | Err(_) => {}
@@ -135,10 +135,10 @@ impl BlockTrace {
 
         let complete =
             self.unparsed.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-        String::from_utf8_lossy(&self.unparsed[..complete])
-            .lines()
-            .filter_map(parse)
-            .for_each(each);
+        let text = String::from_utf8_lossy(&self.unparsed[..complete]);
+        for request in text.lines().filter_map(parse) {
+            each(request);
+        }
         self.unparsed.drain(..complete);
 
         Ok(())

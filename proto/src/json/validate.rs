@@ -50,7 +50,9 @@ pub(super) fn agent_message(message: &mut AgentMessage) -> Result {
         }
         AgentMessage::Report(report) => {
             bound_report(report);
-            report.tasks.iter().try_for_each(check_task_report)?;
+            for task in &report.tasks {
+                check_task_report(task)?;
+            }
             for image in &report.images {
                 check_image_name(&image.reference, &image.digest)?;
             }
@@ -96,17 +98,37 @@ fn check_hello(hello: &Hello) -> Result {
 }
 
 fn check_assignment(assignment: &Assignment) -> Result {
-    assignment.tasks.iter().try_for_each(check_task)?;
-    assignment.migrations.iter().try_for_each(check_migration)?;
-    assignment.images.iter().try_for_each(check_image)?;
-    assignment.checkpoints.iter().try_for_each(check_checkpoint)
+    for (id, task) in &assignment.tasks {
+        check_task(id, task)?;
+    }
+    for (id, migration) in &assignment.migrations {
+        check_migration(id, migration)?;
+    }
+    for (reference, image) in &assignment.images {
+        check_image(reference, image)?;
+    }
+    for (name, checkpoint) in &assignment.checkpoints {
+        check_checkpoint(name, checkpoint)?;
+    }
+
+    Ok(())
 }
 
 fn check_diff(diff: &AssignmentDiff) -> Result {
-    changed(&diff.tasks).try_for_each(check_task)?;
-    changed(&diff.migrations).try_for_each(check_migration)?;
-    changed(&diff.images).try_for_each(check_image)?;
-    changed(&diff.checkpoints).try_for_each(check_checkpoint)
+    for (id, task) in changed(&diff.tasks) {
+        check_task(id, task)?;
+    }
+    for (id, migration) in changed(&diff.migrations) {
+        check_migration(id, migration)?;
+    }
+    for (reference, image) in changed(&diff.images) {
+        check_image(reference, image)?;
+    }
+    for (name, checkpoint) in changed(&diff.checkpoints) {
+        check_checkpoint(name, checkpoint)?;
+    }
+
+    Ok(())
 }
 
 /// Returns the entries that a diff adds or replaces.
@@ -114,27 +136,27 @@ fn changed<K, V>(diff: &BTreeMap<K, Option<V>>) -> impl Iterator<Item = (&K, &V)
     diff.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)))
 }
 
-fn check_task((id, task): (&TaskId, &TaskAssignment)) -> Result {
+fn check_task(id: &TaskId, task: &TaskAssignment) -> Result {
     check_key(id, &task.task, "tasks")?;
     check_template(&task.template, "tasks.template")
 }
 
-fn check_migration((id, migration): (&MigrationId, &MigrationAssignment)) -> Result {
+fn check_migration(id: &MigrationId, migration: &MigrationAssignment) -> Result {
     check_key(id, &migration.migration, "migrations")?;
     check_template(&migration.task.template, "migrations.task.template")
 }
 
-fn check_image((reference, image): (&String, &ImageAssignment)) -> Result {
-    check_key(reference, &image.reference, "images")
+fn check_image(reference: &str, image: &ImageAssignment) -> Result {
+    check_key(reference, image.reference.as_str(), "images")
 }
 
-fn check_checkpoint((name, checkpoint): (&CheckpointName, &CheckpointAssignment)) -> Result {
+fn check_checkpoint(name: &CheckpointName, checkpoint: &CheckpointAssignment) -> Result {
     check_key(name, &checkpoint.checkpoint, "checkpoints")?;
     check_template(&checkpoint.subject.spec.template, "checkpoints.subject")
 }
 
 /// A check of an entry's key must hold for the entry too, so both must name the same object.
-fn check_key<K: PartialEq>(key: &K, name: &K, field: &str) -> Result {
+fn check_key<K: PartialEq + ?Sized>(key: &K, name: &K, field: &str) -> Result {
     if key != name {
         return Err(ValidationError::field(field, "has an entry under another object's name"));
     }

@@ -725,7 +725,9 @@ impl Op {
             }
             Op::IfMatch { op, .. } => op.clear_choices(),
             Op::Transaction { steps } | Op::Batch { steps } => {
-                steps.iter_mut().for_each(Op::clear_choices)
+                for step in steps {
+                    step.clear_choices();
+                }
             }
             _ => {}
         }

@@ -182,7 +182,10 @@ impl Directory {
         }
 
         let others = self.files()?.into_iter().rev().filter(|other| *other != path);
-        others.skip(DAYS_KEPT - 1).try_for_each(fs::remove_file)?;
+        for expired in others.skip(DAYS_KEPT - 1) {
+            fs::remove_file(expired)?;
+        }
+
         Ok(Day { path, file, bytes_by_user })
     }
 

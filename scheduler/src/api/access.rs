@@ -132,7 +132,8 @@ impl Api {
 
     /// Checks a right beyond the call's own.
     pub(super) fn require(&self, right: Right, action: &str) -> Result<(), Status> {
-        self.caller.iter().try_for_each(|caller| caller.require(right, None, action))
+        let Some(caller) = &self.caller else { return Ok(()) };
+        caller.require(right, None, action)
     }
 
     /// Whether the caller has a role in a namespace.

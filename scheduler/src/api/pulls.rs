@@ -266,7 +266,10 @@ impl Api {
             let api = self.clone();
             let pulling = async move {
                 let request = wire::PullImageRequest { name: reference, ..Default::default() };
-                api.pull(request, pulled_for).await?.try_for_each(async |_| Ok(())).await
+                let mut events = api.pull(request, pulled_for).await?;
+                // The stream ends when the pull does. Nobody reads its progress.
+                while events.try_next().await?.is_some() {}
+                Ok::<(), Status>(())
             };
             Box::pin(pulling.map_err(|status: Status| status.message().to_owned()))
         })

@@ -205,9 +205,15 @@ fn check(node: &Node, section: &str, report: &mut Diagnostics) {
                 }
             }
         }
-        (Value::List(items), None) => items.iter().for_each(|item| check(item, &each, report)),
+        (Value::List(items), None) => {
+            for item in items {
+                check(item, &each, report);
+            }
+        }
         (Value::Map(entries), None) => {
-            entries.iter().for_each(|(_, value)| check(value, &each, report))
+            for (_, value) in entries {
+                check(value, &each, report);
+            }
         }
         (Value::Missing | Value::Null | Value::Plain(_) | Value::Text(_), None) => {}
     }

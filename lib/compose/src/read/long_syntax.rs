@@ -77,7 +77,11 @@ fn each(node: &mut Node, rewrite: Rewrite) -> Result {
         node.value = node.with_texts([text]).value;
     }
     node.items()?;
-    node.children_mut().into_iter().try_for_each(rewrite)
+
+    for item in node.children_mut() {
+        rewrite(item)?;
+    }
+    Ok(())
 }
 
 /// Expands an entry of a Compose service's `secrets` or `configs` to the long syntax, and resolves

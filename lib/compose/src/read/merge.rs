@@ -16,7 +16,10 @@ pub(super) fn remove_reset(node: &mut Node) {
         Value::List(items) => items.retain(|item| item.merging != MergeMode::Reset),
         Value::Missing | Value::Null | Value::Text(_) | Value::Plain(_) => {}
     }
-    node.children_mut().into_iter().for_each(remove_reset);
+
+    for child in node.children_mut() {
+        remove_reset(child);
+    }
 }
 
 /// Merges `over` into `base`, which are both values of `key`. Mappings merge by key, lists are

@@ -137,9 +137,11 @@ impl Reader {
     fn hints_within(&mut self, node: &Node, path: &str) {
         match &node.value {
             _ if self.problems.len() >= PROBLEMS_MAX => {}
-            Tree::List(items) => (0..)
-                .zip(items)
-                .for_each(|(i, item)| self.hints_within(item, &format!("{path}[{i}]"))),
+            Tree::List(items) => {
+                for (i, item) in items.iter().enumerate() {
+                    self.hints_within(item, &format!("{path}[{i}]"));
+                }
+            }
             Tree::Map(entries) => {
                 for (key, value) in entries {
                     let path = child(path, key);

@@ -80,7 +80,10 @@ impl RoleBinding {
 impl fmt::Display for RoleBinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.role)?;
-        self.namespace.iter().try_for_each(|namespace| write!(f, ":{namespace}"))
+        if let Some(namespace) = &self.namespace {
+            write!(f, ":{namespace}")?;
+        }
+        Ok(())
     }
 }
 

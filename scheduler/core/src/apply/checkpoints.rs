@@ -379,8 +379,12 @@ fn collect_garbage(state: &mut State) {
         state.checkpoints().values().filter(|c| !c.deleted && c.phase != CheckpointPhase::Failed);
     let mut bases = BTreeSet::new();
     for checkpoint in wanted {
-        // Stop at the first base already seen: the rest of its chain has been seen too.
-        chain(state, checkpoint).skip(1).take_while(|base| bases.insert(&base.name)).for_each(drop);
+        for base in chain(state, checkpoint).skip(1) {
+            // Stop at the first base already seen: the rest of its chain has been seen too.
+            if !bases.insert(&base.name) {
+                break;
+            }
+        }
     }
 
     let deleted = state.checkpoints().values().filter(|c| c.deleted && !bases.contains(&c.name));

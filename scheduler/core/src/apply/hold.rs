@@ -33,7 +33,10 @@ const REPORTED_VOLUMES_MAX: usize = 2_000;
 /// brought back.
 pub(super) fn check_allowed_by_hold(state: &State, op: &Op) -> Result<(), Refusal> {
     if matches!(op, Op::IfMatch { .. } | Op::Transaction { .. }) {
-        return op.nested().iter().try_for_each(|step| check_allowed_by_hold(state, step));
+        for step in op.nested() {
+            check_allowed_by_hold(state, step)?;
+        }
+        return Ok(());
     }
 
     let is_harmless = users::is_about_user(op)

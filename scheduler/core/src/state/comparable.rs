@@ -22,10 +22,15 @@ impl StateTables {
             }
         });
 
-        let clear = |failure: &mut Option<String>| failure.iter_mut().for_each(String::clear);
-        edit_all(&mut tables.migrations.records, |migration| clear(&mut migration.failure));
-        edit_all(&mut tables.checkpoints, |checkpoint| clear(&mut checkpoint.failure));
+        edit_all(&mut tables.migrations.records, |migration| clear_text(&mut migration.failure));
+        edit_all(&mut tables.checkpoints, |checkpoint| clear_text(&mut checkpoint.failure));
 
         tables
+    }
+}
+
+fn clear_text(failure: &mut Option<String>) {
+    if let Some(text) = failure {
+        text.clear();
     }
 }

@@ -118,7 +118,9 @@ fn weight_of(reply: &Reply) -> u64 {
 
 fn drop_long_warnings(reply: &mut Reply) {
     if let Reply::Transaction { replies } = reply {
-        replies.iter_mut().for_each(drop_long_warnings);
+        for nested in replies {
+            drop_long_warnings(nested);
+        }
     }
 
     if let Reply::Workload { warnings, .. } | Reply::Secret { effects: warnings, .. } = reply {
