@@ -14,21 +14,23 @@ use crate::source::{FILES_MAX, FileKind, IGNORED_FILES, ListedFile, Permissions,
 
 /// Returns the Compose file in a directory and its override file, if they exist.
 pub fn files_in(dir: &Path) -> Vec<PathBuf> {
-    let find = |infix: &str| {
-        let names = [
-            ("compose", "yaml"),
-            ("compose", "yml"),
-            ("docker-compose", "yml"),
-            ("docker-compose", "yaml"),
-        ];
+    let Some(main) = find_file(dir, "") else { return Vec::new() };
+    [main].into_iter().chain(find_file(dir, ".override")).collect()
+}
 
-        names
-            .iter()
-            .map(|(stem, ending)| dir.join(format!("{stem}{infix}.{ending}")))
-            .find(|path| path.is_file())
-    };
+/// Returns the first file in `dir` that has one of Compose's names, with `infix` before the ending.
+fn find_file(dir: &Path, infix: &str) -> Option<PathBuf> {
+    let names = [
+        ("compose", "yaml"),
+        ("compose", "yml"),
+        ("docker-compose", "yml"),
+        ("docker-compose", "yaml"),
+    ];
 
-    find("").map_or(Vec::new(), |main| [main].into_iter().chain(find(".override")).collect())
+    names
+        .iter()
+        .map(|(stem, ending)| dir.join(format!("{stem}{infix}.{ending}")))
+        .find(|path| path.is_file())
 }
 
 /// This machine, and the part of it with which a bundle gives the same answers.

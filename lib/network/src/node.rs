@@ -150,15 +150,13 @@ impl NodeNetwork {
         let is_other_bridge =
             |link: &Link| link.is_bridge && link.name != BRIDGE && link.name != VOID_BRIDGE;
         let has_other_bridges = netlink.list().await?.iter().any(is_other_bridge);
-        let apply_sysctls = || {
-            apply_node_sysctls();
-            // Passing bridged frames through the IP rules costs time and isn't needed, but other
-            // bridges may rely on it.
-            if !has_other_bridges {
-                disable_bridge_netfilter();
-            }
-        };
-        namespace.run(apply_sysctls).map_err(LinkError::from)?;
+
+        namespace.run(apply_node_sysctls).map_err(LinkError::from)?;
+        // Passing bridged frames through the IP rules costs time and isn't needed, but other
+        // bridges may rely on it.
+        if !has_other_bridges {
+            namespace.run(disable_bridge_netfilter).map_err(LinkError::from)?;
+        }
 
         let frame_sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
         let frame_sender = frame_sender.map_err(NodeNetworkError::Sender)?;

@@ -70,23 +70,7 @@ impl Deployment {
         let last_reported = Mutex::new(String::new());
 
         let judge = |workload: &wire::Workload, ready: &wire::Condition| {
-            // The tasks of a stabilizing revision are ready, and only have to stay so for a while.
-            // A dependent needn't wait for that.
-            let is_current =
-                workload.status.as_ref().is_some_and(|status| status.revision == revision);
-            if is_current && ready.reason == STABILIZING {
-                return Verdict::Met(String::new());
-            }
-
-            // For `Started`, the tasks needn't be ready at all.
-            if condition == DependencyCondition::Started
-                && has_started(&self.api.stale_snapshot(), workload, revision)
-            {
-                return Verdict::Met(String::new());
-            }
-
-            // Otherwise, wait as for any rollout of this revision.
-            let verdict = judge_revision(workload, revision);
+            let verdict = self.judge_dependency(workload, ready, revision, condition);
             if let Verdict::Pending(why) = &verdict {
                 self.report_if_changed(name, why, &mut last_reported.lock());
             }
@@ -95,6 +79,33 @@ impl Deployment {
 
         self.api.wait::<wire::Workload>(name, READY, duration(self.timeout), judge).await?;
         Ok(())
+    }
+
+    /// Decides whether `revision` of a workload, whose `Ready` condition is `ready`, meets
+    /// `condition`.
+    fn judge_dependency(
+        &self,
+        workload: &wire::Workload,
+        ready: &wire::Condition,
+        revision: u64,
+        condition: DependencyCondition,
+    ) -> Verdict {
+        // The tasks of a stabilizing revision are ready, and only have to stay so for a while.
+        // A dependent needn't wait for that.
+        let is_current = workload.status.as_ref().is_some_and(|status| status.revision == revision);
+        if is_current && ready.reason == STABILIZING {
+            return Verdict::Met(String::new());
+        }
+
+        // For `Started`, the tasks needn't be ready at all.
+        if condition == DependencyCondition::Started
+            && has_started(&self.api.stale_snapshot(), workload, revision)
+        {
+            return Verdict::Met(String::new());
+        }
+
+        // Otherwise, wait as for any rollout of this revision.
+        judge_revision(workload, revision)
     }
 
     /// Tells the client why a workload is being waited for, unless it has just been told the same.

@@ -157,24 +157,26 @@ impl CheckedProject {
 /// Rewrites an error about a list of items, so that it names the lines of the Compose files, or the
 /// request's documents. `origins` has the origin of each item in that list.
 fn locate_error(status: Status, origins: &[ItemOrigin]) -> Status {
-    let locate = |found: &Violation| {
-        let (item_position, field) = manifest::split_field(&found.field)?;
-        Some(match origins.get(item_position)? {
-            ItemOrigin::Generated(manifest) => violation(manifest.origin(field), &found.problem),
-            ItemOrigin::Document(position) => Violation {
-                field: format!("documents[{position}].{field}"),
-                problem: found.problem.clone(),
-            },
-        })
-    };
-
-    let located: Vec<Violation> = violations(&status).iter().filter_map(locate).collect();
+    let located: Vec<Violation> =
+        violations(&status).iter().filter_map(|found| locate_violation(found, origins)).collect();
     match Reason::of(&status) {
         Some(reason) if !located.is_empty() => {
             reason.with_violations(&ValidationError { violations: located })
         }
         _ => status,
     }
+}
+
+/// Rewrites one violation for [`locate_error`]. Returns `None` if its field names no item.
+fn locate_violation(found: &Violation, origins: &[ItemOrigin]) -> Option<Violation> {
+    let (item_position, field) = manifest::split_field(&found.field)?;
+    Some(match origins.get(item_position)? {
+        ItemOrigin::Generated(manifest) => violation(manifest.origin(field), &found.problem),
+        ItemOrigin::Document(position) => Violation {
+            field: format!("documents[{position}].{field}"),
+            problem: found.problem.clone(),
+        },
+    })
 }
 
 /// Finds the project's workloads that are no longer in its files.
