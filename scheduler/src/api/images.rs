@@ -8,7 +8,7 @@ use dray_api::Object;
 use dray_host::clock::unix_ms;
 use dray_model::Node;
 use dray_model::ids::NodeName;
-use dray_model::image::{Image, ImageCharge, PullPolicy, normalized};
+use dray_model::image::{Image, ImageCharge, PullPolicy, ReferenceParts, normalized};
 use dray_model::spec::Template;
 use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
@@ -379,7 +379,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
         ));
 
         // Apply the command that a pull would write, with placeholders for what only it finds out.
-        let digest = reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
+        let digest = ReferenceParts::split(&reference).digest.unwrap_or("unknown").to_owned();
         let op = Op::ImportImage(ImportedImage {
             node: node.clone(),
             reference,

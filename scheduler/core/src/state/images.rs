@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dray_model::image::{self, Image};
+use dray_model::image::{self, Image, ReferenceParts};
 use dray_model::spec::Template;
 
 use super::State;
@@ -12,7 +12,7 @@ impl State {
     /// content.
     pub fn image(&self, reference: &str) -> Option<&Image> {
         let named = self.images().get(image::name(reference));
-        let Some((_, digest)) = reference.split_once('@') else { return named };
+        let Some(digest) = ReferenceParts::split(reference).digest else { return named };
         named.filter(|image| image.digest == digest).or_else(|| self.images().get(reference))
     }
 
