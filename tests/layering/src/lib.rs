@@ -282,6 +282,30 @@ mod tests {
         assert!(found.is_empty(), "move what these share beside `cmd`: {found:?}");
     }
 
+    #[test]
+    fn product_code_has_no_filter_that_ignores_its_item() {
+        let product = crates().into_iter().filter(|dir| layer(dir).0 != "tests");
+
+        let mut found = Vec::new();
+        for path in product.flat_map(|dir| sources(&root().join(dir).join("src"))) {
+            let file = path.strip_prefix(root()).unwrap();
+            if module_of(file).iter().any(|name| name == "tests" || name == "testing") {
+                continue;
+            }
+
+            // A file's inline tests come last.
+            let code = std::fs::read_to_string(&path).unwrap();
+            let lines = code.lines().take_while(|line| !line.ends_with("mod tests {"));
+            for (index, line) in lines.enumerate() {
+                if line.contains(".filter(|_|") || line.contains(".filter(move |_|") {
+                    found.push(format!("{}:{}", file.display(), index + 1));
+                }
+            }
+        }
+
+        assert!(found.is_empty(), "write these conditions with `if`:\n{}", found.join("\n"));
+    }
+
     #[track_caller]
     fn check(code: &str, module: &str, used: &[&str]) {
         let module: Vec<String> = module.split("::").map(str::to_owned).collect();
