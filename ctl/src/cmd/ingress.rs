@@ -24,11 +24,13 @@ const INTERNAL_CA_PATH: &str = "/data/caddy/pki/authorities/local/root.crt";
 
 const ENABLE_HELP: &str = "\
 Examples:
-  # Get certificates from Let's Encrypt, on a floating IP if there is a pool, and on the nodes' ports otherwise
+  # Get certificates from Let's Encrypt, on a floating IP if there is a pool, and on the nodes' \
+    ports otherwise
   clusterctl ingress enable --email ops@example.com
 
   # Use one address, and your own ACME server
-  clusterctl ingress enable --floating-ip 192.0.2.50 --acme-server https://ca.example.com/acme/directory --acme-ca ca.pem
+  clusterctl ingress enable --floating-ip 192.0.2.50 \
+    --acme-server https://ca.example.com/acme/directory --acme-ca ca.pem
 
   # Print the manifests, to edit them or keep them in version control
   clusterctl ingress enable --print

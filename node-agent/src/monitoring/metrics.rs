@@ -109,7 +109,8 @@ impl Exporter {
         }
 
         self.access.authorize(request.headers(), peer).await?;
-        let (_turn, exporter) = (self.turn.lock().await, self.clone());
+        let _turn = self.turn.lock().await;
+        let exporter = self.clone();
         let scraped = self.machine.blocking(move |_| Ok(exporter.scrape())).await;
         scraped.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
     }

@@ -116,7 +116,8 @@ impl FloatingIps {
 
     /// The source's side of [`ask_source_to_yield`].
     pub(crate) fn yield_to(&self, target: &NodeName, id: MigrationId) -> Result<()> {
-        let (assignment, mut yielded) = (self.node.assignment(), self.yielded.lock());
+        let assignment = self.node.assignment();
+        let mut yielded = self.yielded.lock();
         let is_target = |migration: &MigrationAssignment| {
             migration.side == Side::Source && migration.peer == *target
         };
