@@ -286,7 +286,8 @@ mod tests {
             let namespace = flag.map(String::from);
             let context = context.map(String::from);
             let flags = Connection { namespace, context, ..Default::default() };
-            let variable = |name: &str| env.filter(|_| name == "DRAY_NAMESPACE").map(String::from);
+            let variable =
+                |name: &str| if name == "DRAY_NAMESPACE" { env.map(String::from) } else { None };
             let resolved =
                 resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).ok();
             assert_eq!(resolved.as_ref().map(Connection::namespace), expected);
@@ -304,7 +305,8 @@ mod tests {
             (Some("test"), Some("env"), None),
         ] {
             let flags = Connection { context: context.map(String::from), ..Default::default() };
-            let variable = |name: &str| env.filter(|_| name == "DRAY_TOKEN").map(String::from);
+            let variable =
+                |name: &str| if name == "DRAY_TOKEN" { env.map(String::from) } else { None };
             let resolved =
                 resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
             assert_eq!(resolved.token.map(|token| token.0).as_deref(), expected);

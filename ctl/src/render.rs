@@ -90,7 +90,8 @@ pub(crate) fn table(objects: &[Object], style: PrintOptions<'_>) -> String {
 /// Returns the column headers for an object kind.
 pub(crate) fn heading(kind: ObjectKind, style: PrintOptions<'_>) -> Vec<&'static str> {
     let info = kind.info();
-    let first = style.scope.namespace_column().filter(|_| kind.namespacing() != Namespacing::None);
+    let is_namespaced = kind.namespacing() != Namespacing::None;
+    let first = if is_namespaced { style.scope.namespace_column() } else { None };
     let more = if style.format == Format::Wide { info.wide_columns } else { &[] };
     let labels = has_labels_column(kind, style).then_some("LABELS");
     [first.as_slice(), info.columns, more, labels.as_slice()].concat()

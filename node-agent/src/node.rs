@@ -165,7 +165,7 @@ impl NodeActor {
             .tasks
             .get(&id.task)
             .is_some_and(|task| task.template.containers.len() == 1);
-        if let Some(instance) = self.observed.instances.get_mut(id).filter(|_| !is_alone) {
+        if !is_alone && let Some(instance) = self.observed.instances.get_mut(id) {
             lifecycle::observe_containers(&self.machine, id, instance);
         }
     }

@@ -187,7 +187,9 @@ pub(crate) fn members_of(pins: &[PathBuf]) -> Result<Vec<Process>> {
             identity(Path::new(&format!("/proc/{pid}/ns/{kind}")))
                 .is_ok_and(|id| wanted.contains(&id))
         });
-        found.extend(Process::find(pid).filter(|_| ours));
+        if ours {
+            found.extend(Process::find(pid));
+        }
     }
     Ok(found)
 }

@@ -59,14 +59,12 @@ impl ManifestProblem {
             return ManifestProblem::in_compose(manifest.origin(field), problem);
         }
 
+        let line = if source.may_hold_secret() { None } else { source.line(position.line) };
         ManifestProblem {
             at: format!("{}:{}:{}", source.name, position.line, position.column),
             field: field.into(),
             problem: problem.into(),
-            snippet: source
-                .line(position.line)
-                .filter(|_| !source.may_hold_secret())
-                .map(|line| snippet(line, position)),
+            snippet: line.map(|line| snippet(line, position)),
         }
     }
 }

@@ -62,7 +62,7 @@ fn restore_failure(task: &Task, waited: Duration, failing: Duration) -> Option<S
         TaskPhase::Pending => waited >= UpdatePolicy::default().progress_deadline,
         _ => false,
     };
-    restore_progress(task).filter(|_| is_stuck)
+    if is_stuck { restore_progress(task) } else { None }
 }
 
 /// Returns a progress message for a task that is being restored, or `None` once it is running.

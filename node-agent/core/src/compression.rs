@@ -64,7 +64,11 @@ impl AdaptiveCompression {
 
     /// Decides whether to compress the next chunk of the stream.
     pub fn choose(&mut self) -> ChunkEncoding {
-        let Some(link) = self.link.filter(|_| !self.disabled) else { return ChunkEncoding::Raw };
+        if self.disabled {
+            return ChunkEncoding::Raw;
+        }
+
+        let Some(link) = self.link else { return ChunkEncoding::Raw };
         if self.is_compression_faster(link) {
             return ChunkEncoding::Compressed;
         }

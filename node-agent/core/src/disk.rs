@@ -58,9 +58,9 @@ impl DiskLimits {
         let lost = before.free_bytes.saturating_sub(now.free_bytes);
         let is_much = lost > (self.reserve_bytes / 8).min(before.free_bytes / 2);
         let are_cause = is_much && large.clone().map(grown).sum::<u64>() > lost / 2;
-        large
-            .max_by_key(|one| grown(one))
-            .filter(|_| are_cause && now.free_bytes < self.reserve_bytes / 2)
+        let is_nearly_full = now.free_bytes < self.reserve_bytes / 2;
+
+        if are_cause && is_nearly_full { large.max_by_key(|one| grown(one)) } else { None }
     }
 }
 

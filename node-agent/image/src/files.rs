@@ -86,7 +86,7 @@ impl<'a> ImageFiles<'a> {
     /// regular file.
     pub fn open(&self, path: &Path) -> Option<File> {
         let file = self.find(&self.resolve(path, &[]))?;
-        file.symlink_metadata().ok()?.is_file().then(|| File::open(file).ok())?
+        if file.symlink_metadata().ok()?.is_file() { File::open(file).ok() } else { None }
     }
 
     /// Returns the first `bytes` bytes of a regular file, or nothing for any other path.
@@ -126,11 +126,13 @@ impl<'a> ImageFiles<'a> {
 /// Looks up `name` in the directories that overlayfs would merge, honoring whiteouts and opaque
 /// directories.
 fn children(parents: &[PathBuf], name: &OsStr) -> Vec<PathBuf> {
+    if name == ".." {
+        return Vec::new();
+    }
+
     let is_directory = |path: &&PathBuf| path.symlink_metadata().is_ok_and(|found| found.is_dir());
     let mut found = Vec::new();
-    for child in
-        parents.iter().filter(is_directory).filter(|_| name != "..").map(|parent| parent.join(name))
-    {
+    for child in parents.iter().filter(is_directory).map(|parent| parent.join(name)) {
         let Ok(metadata) = child.symlink_metadata() else { continue };
         let is_whiteout = metadata.file_type().is_char_device() && metadata.rdev() == 0;
         let hides_lower = !metadata.is_dir() || is_marked(&child, OPAQUE);

@@ -188,7 +188,8 @@ impl ContainerRun {
     pub(super) fn continue_or_stop_task(&self, exited: SidecarExit) {
         let Lifecycle { machine, node, .. } = &self.lifecycle;
         // The task can continue only if it is still assigned, and nothing has ended it as a whole.
-        let task = node.task(&self.id).ok().filter(|_| exit_cause(machine, &self.id).is_none());
+        let has_ended = exit_cause(machine, &self.id).is_some();
+        let task = if has_ended { None } else { node.task(&self.id).ok() };
         let record = task.and_then(|task| exit_record_if_task_continues(&task.template, &exited));
         let handled = match record {
             // Without the exit record the sidecar would never restart, so restart the whole task

@@ -149,7 +149,11 @@ impl VolumeSender {
         outbox: &Outbox,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<()> {
-        for Volume { archive, sender, .. } in self.0.iter_mut().take_while(|_| should_continue()) {
+        for Volume { archive, sender, .. } in self.0.iter_mut() {
+            if !should_continue() {
+                break;
+            }
+
             let mut writer = outbox.archive(archive.to_string());
             sender
                 .send_while(&mut writer, should_continue)

@@ -256,8 +256,10 @@ async fn forward_input(
     while let Ok(Some(request)) = requests.message().await {
         match request.message {
             Some(Message::Stdin(bytes)) => {
-                let Some(open) = input.take() else { continue };
-                input = write_all(&open, &bytes).await.is_ok().then_some(open);
+                let Some(open) = &input else { continue };
+                if write_all(open, &bytes).await.is_err() {
+                    input = None;
+                }
             }
             Some(Message::Resize(size)) => resize(terminal.as_ref(), size.rows, size.columns),
             Some(Message::StdinClosed(_)) => input = None,

@@ -229,7 +229,10 @@ async fn fetch_key(client: &Client) -> Result<ClusterKey> {
 }
 
 fn parse_user_name(text: &str) -> Result<String, &'static str> {
-    is_label(text).then(|| text.to_owned()).ok_or("must be 1 to 63 characters of a-z, 0-9 and '-'")
+    if !is_label(text) {
+        return Err("must be 1 to 63 characters of a-z, 0-9 and '-'");
+    }
+    Ok(text.to_owned())
 }
 
 #[cfg(test)]

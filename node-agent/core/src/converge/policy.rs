@@ -43,7 +43,11 @@ impl PrecopyPolicy {
         now_ms: u64,
         item_bytes: u64,
     ) -> PrecopyPolicy {
-        let Some(deadline_ms) = deadline_ms.filter(|_| !self.force) else { return self };
+        if self.force {
+            return self;
+        }
+
+        let Some(deadline_ms) = deadline_ms else { return self };
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms));
         let early = (self.timeout / 20).clamp(MIN_DEADLINE_MARGIN, MAX_DEADLINE_MARGIN);
         let queue = self.limit.map_or(Duration::ZERO, |limit| {

@@ -52,12 +52,16 @@ impl<W: Write> FrameWriter<W> {
     /// Writes one frame, whose payload is `head` followed by `data`, to the file transfer stream.
     pub(super) fn write(&mut self, head: &[u8], data: &[u8]) -> Result<(), FrameError> {
         let bytes = head.len() + data.len();
-        let length = u32::try_from(bytes).ok().filter(|_| (1..=PAYLOAD_BYTES_MAX).contains(&bytes));
+        let length = match u32::try_from(bytes) {
+            Ok(length) if (1..=PAYLOAD_BYTES_MAX).contains(&bytes) => length,
+            _ => return Err(FrameError::TooLong { bytes }),
+        };
+
         let mut crc = crc32fast::Hasher::new();
         crc.update(head);
         crc.update(data);
 
-        let header = header(length.ok_or(FrameError::TooLong { bytes })?, crc.finalize());
+        let header = header(length, crc.finalize());
         self.digest.update(&header);
         self.put(&header)?;
         self.put(head)?;

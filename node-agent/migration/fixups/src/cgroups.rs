@@ -338,7 +338,9 @@ fn owners(dir: &Path, root: u32) -> io::Result<BTreeMap<String, [u32; 2]>> {
     for name in dir_and_control_files(dir)? {
         let file = fs::metadata(dir.join(&name))?;
         let ids = [file.uid(), file.gid()].map(|id| id.saturating_sub(root));
-        owners.extend((ids != [0, 0]).then_some((name, ids)));
+        if ids != [0, 0] {
+            owners.insert(name, ids);
+        }
     }
     Ok(owners)
 }
@@ -348,9 +350,9 @@ fn dir_and_control_files(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = vec![".".to_owned()];
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        names.extend(
-            entry.file_type()?.is_file().then(|| entry.file_name().to_string_lossy().into_owned()),
-        );
+        if entry.file_type()?.is_file() {
+            names.push(entry.file_name().to_string_lossy().into_owned());
+        }
     }
     Ok(names)
 }

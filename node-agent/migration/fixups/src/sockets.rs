@@ -165,7 +165,12 @@ mod tests {
     #[test]
     fn window_probe_triggers_ack() {
         // On a busy machine, the 40 ms delayed-ACK timer may fire before the probe.
-        let count = (0..20).filter(|_| is_acked_after_probe()).count();
+        let mut count = 0;
+        for _ in 0..20 {
+            if is_acked_after_probe() {
+                count += 1;
+            }
+        }
         assert!(count > 10, "only {count} of 20");
     }
 }

@@ -216,13 +216,11 @@ pub(crate) fn threads_inside(pid: i32) -> io::Result<Vec<VdsoThread>> {
     let is_stopped = KernelThread::get(pid)?.is_stopped()?;
     let vdso = VdsoCode::of(pid)?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
-    let inside =
-        KernelThread::select(pid, |thread| Ok(is_inside(&vdso, thread, &memory)?.then_some(())))?;
+    let inside = KernelThread::select(pid, |thread| {
+        Ok(is_inside(&vdso, thread, &memory)?.then(|| vdso.clone()))
+    })?;
 
-    Ok(inside
-        .into_iter()
-        .map(|(tid, ())| VdsoThread { tid, is_stopped, vdso: vdso.clone() })
-        .collect())
+    Ok(inside.into_iter().map(|(tid, vdso)| VdsoThread { tid, is_stopped, vdso }).collect())
 }
 
 /// Leaves each thread stopped outside the vDSO. The caller must have seized and interrupted the

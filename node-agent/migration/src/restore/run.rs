@@ -264,7 +264,9 @@ impl<'a> RestoreRun<'a> {
             self.tracer = RestoreTracer::start(self.init()?, terminals, zombies)
                 .map_err(|error| refusal(&error))?;
         }
-        if let Some(tracer) = self.tracer.take_if(|_| *event == CriuEvent::PostRestore) {
+        if *event == CriuEvent::PostRestore
+            && let Some(tracer) = self.tracer.take()
+        {
             tracer.finish(terminals, &self.freezer()?).map_err(|error| refusal(&error))?;
         }
 

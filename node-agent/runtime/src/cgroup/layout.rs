@@ -261,7 +261,7 @@ fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
 /// Returns the directory of the cgroup `path` under `mount`. If an earlier run of the agent moved
 /// itself into a child cgroup ([`AGENT_LEAF`]), returns that child's parent.
 fn directory_of(mount: &MountEntry<'_>, version: CgroupVersion, path: &str) -> PathBuf {
-    let parent = path.strip_suffix(AGENT_LEAF).filter(|_| version == CgroupVersion::V2);
+    let parent = if version == CgroupVersion::V2 { path.strip_suffix(AGENT_LEAF) } else { None };
     let path = parent.map_or(path, |parent| parent.trim_end_matches('/'));
     let inside = Path::new(path).strip_prefix(&mount.root).unwrap_or(Path::new(""));
     if inside.as_os_str().is_empty() { mount.point.clone() } else { mount.point.join(inside) }

@@ -137,9 +137,12 @@ fn create_terminal(
     // Check the device, because the untrusted images determine what is mounted at that path.
     let is_wanted = TerminalFd::of(&master)
         .is_some_and(|open| open.device == TerminalDevice::Master && open.number == Some(number));
-    let wrong =
-        || io::Error::other(format!("opening /dev/pts/ptmx did not create terminal {number}"));
-    session.context("create a terminal", is_wanted.then_some(master).ok_or_else(wrong))
+    let checked = if is_wanted {
+        Ok(master)
+    } else {
+        Err(io::Error::other(format!("opening /dev/pts/ptmx did not create terminal {number}")))
+    };
+    session.context("create a terminal", checked)
 }
 
 fn call(

@@ -149,7 +149,9 @@ impl FileChecksums {
             let first = number * CHUNK_PAGES;
             group[pages.start.saturating_sub(first)..CHUNK_PAGES.min(pages.end - first)]
                 .fill(zero_page_checksum());
-            empty.extend((**group == [zero_page_checksum(); CHUNK_PAGES]).then_some(*number));
+            if **group == [zero_page_checksum(); CHUNK_PAGES] {
+                empty.push(*number);
+            }
         }
 
         for number in empty.iter() {

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -207,30 +207,35 @@ fn id(file: &Metadata) -> [u64; 2] {
 /// # Errors
 /// Returns `NotFound` for every failure, whether the link leads elsewhere or can't be opened.
 pub fn open_unnamed(link: &Path, wanted: [u64; 2]) -> io::Result<File> {
-    let same = open(link, |file, _| (id(file) == wanted).then_some(()));
-    same.map(|(file, ())| file).ok_or_else(|| io::ErrorKind::NotFound.into())
+    let same = PinnedFile::at(link).filter(|pinned| id(&pinned.metadata) == wanted);
+    same.and_then(|pinned| pinned.open()).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// Opens a regular file without a name, if `wanted` accepts its metadata and its path in `/proc`.
-fn open<T>(path: &Path, wanted: impl FnOnce(&Metadata, &Path) -> Option<T>) -> Option<(File, T)> {
-    // The descriptor may have been replaced by now, with a FIFO for example, so check the file
-    // before opening it.
-    let pinned = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}", pinned.as_raw_fd()));
-    let found = wanted(
-        &fs::metadata(&path).ok().filter(|file| file.is_file() && file.nlink() == 0)?,
-        &path,
-    )?;
+/// A regular file without a name, which can be inspected before it is opened. The descriptor that
+/// has led to the file may be replaced at any time, with a FIFO for example.
+struct PinnedFile {
+    /// Keeps `path` valid.
+    _fd: OwnedFd,
+    /// The file's link in `/proc/self/fd`.
+    path: PathBuf,
+    metadata: Metadata,
+}
 
-    // Without O_NONBLOCK, a lease on the file would block the call.
-    Some((
-        File::options()
-            .read(true)
-            .custom_flags(libc::O_NONBLOCK | libc::O_NOATIME)
-            .open(&path)
-            .ok()?,
-        found,
-    ))
+impl PinnedFile {
+    /// Returns `None` unless `link` leads to a regular file without a name.
+    fn at(link: &Path) -> Option<PinnedFile> {
+        let fd = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+        let path = PathBuf::from(format!("/proc/self/fd/{}", fd.as_raw_fd()));
+        let metadata =
+            fs::metadata(&path).ok().filter(|file| file.is_file() && file.nlink() == 0)?;
+        Some(PinnedFile { _fd: fd, path, metadata })
+    }
+
+    fn open(&self) -> Option<File> {
+        // Without O_NONBLOCK, a lease on the file would block the call.
+        let flags = libc::O_NONBLOCK | libc::O_NOATIME;
+        File::options().read(true).custom_flags(flags).open(&self.path).ok()
+    }
 }
 
 /// Decides how the target recreates the file that is open at `path`. Returns `None` if that is left
@@ -249,7 +254,10 @@ fn origin(file: &Metadata, path: &Path, mounts: &MountPoints) -> Option<MemfdOri
         MemfdKind::Memory { name, huge_page_bytes: if is_huge { file.blksize() } else { 0 } }
     } else {
         let (mount, is_transferred) = mounts.iter().rfind(|(point, _)| link.starts_with(point))?;
-        is_transferred.then(|| MemfdKind::Deleted { mount: mount.clone() })?
+        if !*is_transferred {
+            return None;
+        }
+        MemfdKind::Deleted { mount: mount.clone() }
     };
 
     Some(MemfdOrigin { device: file.dev(), inode: file.ino(), kind })
@@ -264,11 +272,14 @@ impl Memfd {
     /// Returns `None` for a binary or a script: a restore reopens the memfd, after which it
     /// couldn't be executed.
     fn at(path: PathBuf, mounts: &MountPoints) -> Option<Memfd> {
-        let (file, origin) = open(&path, |file, pinned| origin(file, pinned, mounts))?;
+        let pinned = PinnedFile::at(&path)?;
+        let origin = origin(&pinned.metadata, &pinned.path, mounts)?;
+
         let mut magic = [0; 4];
-        file.read_exact_at(&mut magic, 0)
-            .ok()
-            .filter(|()| magic != *b"\x7fELF" && !magic.starts_with(b"#!/"))?;
+        pinned.open()?.read_exact_at(&mut magic, 0).ok()?;
+        if magic == *b"\x7fELF" || magic.starts_with(b"#!/") {
+            return None;
+        }
 
         Some(Memfd {
             path,

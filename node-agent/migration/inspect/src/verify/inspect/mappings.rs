@@ -161,7 +161,13 @@ fn bits(flags: &str) -> u64 {
 /// the task returns.
 fn normalize(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
     all.retain(|mapping| side == Side::Target || !mapping.is_kernel_owned);
-    all.dedup_by(|next, last| last.can_merge_with(next).then(|| last.end = next.end).is_some());
+    all.dedup_by(|next, last| {
+        let can_merge = last.can_merge_with(next);
+        if can_merge {
+            last.end = next.end;
+        }
+        can_merge
+    });
     all
 }
 
