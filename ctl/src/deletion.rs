@@ -90,7 +90,10 @@ pub(crate) async fn report_when_deleted(
 
     let kind = deleted.kind.singular();
     let done = if wait.is_enabled() { "deleted" } else { "is being deleted" };
-    Ok(deleted.names.iter().try_for_each(|name| out.line(format_args!("{kind}/{name} {done}")))?)
+    for name in &deleted.names {
+        out.line(format_args!("{kind}/{name} {done}"))?;
+    }
+    Ok(())
 }
 
 /// Whether objects of this kind are deleted asynchronously, after the schedulers have accepted the

@@ -227,7 +227,10 @@ pub(crate) fn unmount_below(dir: &Path) -> Result<()> {
     let mut points: Vec<_> =
         mount_points()?.into_iter().filter(|point| point.starts_with(dir)).collect();
     points.sort_unstable();
-    points.iter().rev().try_for_each(|point| unmount(point))
+    for point in points.iter().rev() {
+        unmount(point)?;
+    }
+    Ok(())
 }
 
 fn is_mount_point(path: &Path) -> Result<bool> {

@@ -246,9 +246,11 @@ async fn list(client: &Client, format: Format, out: &mut Printer) -> anyhow::Res
         Format::Data(encoding) => {
             out.data(encoding, &all.iter().map(Json::of).collect::<view::List>())?
         }
-        Format::Name => all
-            .iter()
-            .try_for_each(|registry| out.line(format_args!("registry/{}", registry.name())))?,
+        Format::Name => {
+            for registry in all.iter() {
+                out.line(format_args!("registry/{}", registry.name()))?;
+            }
+        }
         Format::Table | Format::Wide if all.is_empty() => out.note("No registries configured."),
         Format::Table | Format::Wide => {
             let heading = ["HOST", "USER", "PROTOCOL", "AUTHORITIES", "KEYS", "MIRRORS", "PROXY"];

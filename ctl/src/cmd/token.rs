@@ -139,7 +139,11 @@ fn list(user: &User, format: Format, out: &mut Printer) -> anyhow::Result<()> {
         Format::Data(encoding) => {
             out.data(encoding, &Json::of(&user.status.clone().unwrap_or_default()))?
         }
-        Format::Name => tokens(user).iter().try_for_each(|token| out.line(&token.id))?,
+        Format::Name => {
+            for token in tokens(user) {
+                out.line(&token.id)?;
+            }
+        }
         Format::Table | Format::Wide => {
             out.table(
                 TOKEN_COLUMNS,

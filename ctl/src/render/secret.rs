@@ -45,6 +45,9 @@ impl Stored {
             enum_name::change(self.change),
             dry_suffix(dry_run)
         ))?;
-        self.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
+        for effect in &self.effects {
+            out.line(format_args!("  {effect}"))?;
+        }
+        Ok(())
     }
 }

@@ -263,8 +263,15 @@ pub(crate) async fn read(
 
     let mut lines = LineAssembler::default();
     while let Some(response) = stream.message().await? {
-        response.lines.iter().filter_map(|piece| lines.add(piece)).for_each(&mut *each);
+        for piece in &response.lines {
+            if let Some(line) = lines.add(piece) {
+                each(line);
+            }
+        }
     }
-    lines.finish().for_each(each);
+
+    for line in lines.finish() {
+        each(line);
+    }
     Ok(())
 }

@@ -145,8 +145,15 @@ impl PreparedDump {
         }
 
         // The caller is about to send the last files, and the stubs must be among them.
-        let proc_stubs = self.containers.iter().try_for_each(ContainerDump::ensure_proc_stub);
+        let proc_stubs = self.ensure_proc_stubs();
         Ok(FrozenDump { task: self, since, proc_stubs })
+    }
+
+    fn ensure_proc_stubs(&self) -> Result<(), DumpError> {
+        for container in &self.containers {
+            container.ensure_proc_stub()?;
+        }
+        Ok(())
     }
 
     /// Gives each container a thread, since those in one PID namespace wait for each other.

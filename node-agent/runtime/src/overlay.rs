@@ -113,10 +113,11 @@ impl Overlay {
     /// Adds each overlayfs layer with its own `lowerdir+` option (Linux 6.7). The kernel expects
     /// the highest layer first.
     fn add_layers_individually(&self, context: &OwnedFd) -> Result<(), OverlayError> {
-        let add = |layer: &Layer| {
+        for layer in self.layers.iter().rev() {
             fsconfig_set_string(context, "lowerdir+", layer.mount.as_raw_fd().to_string())
-        };
-        Ok(self.layers.iter().rev().try_for_each(add).context("add a layer")?)
+                .context("add a layer")?;
+        }
+        Ok(())
     }
 
     /// Adds all overlayfs layers in a single `lowerdir` option.

@@ -61,11 +61,13 @@ pub(crate) fn recreate_dir(dir: &Path) -> Result<()> {
 /// Removes the CRIU dumps of a task instance's containers. The caller must await the removal,
 /// because the next dump reuses the directory.
 pub(crate) async fn remove_dump(machine: &Machine, id: &InstanceId) {
-    let remove = |machine: &Machine, id: &InstanceId| {
-        list_containers(machine, id)?
-            .iter()
-            .try_for_each(|member| Ok(remove_tree(&dump_dir(machine, member))?))
-    };
     // On failure, the dump is removed later with the instance.
-    let _ = machine.blocking_for(id, remove).await;
+    let _ = machine.blocking_for(id, remove_dump_dirs).await;
+}
+
+fn remove_dump_dirs(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for member in &list_containers(machine, id)? {
+        remove_tree(&dump_dir(machine, member))?;
+    }
+    Ok(())
 }

@@ -320,16 +320,18 @@ impl ContainerRun {
 
 /// Kills the sidecars and init containers of a task whose main container is not running.
 pub(crate) fn kill_sidecars(machine: &Machine, id: &InstanceId) {
-    let kill = |member: &InstanceContainer| {
-        // A shell whose child is killed first may still exit with code 0.
-        note_stop(machine, member);
-        Ok(machine.cgroup(member).kill_all()?)
-    };
-    if let Err(error) =
-        active_containers(machine, id).and_then(|all| all.iter().skip(1).try_for_each(kill))
-    {
+    if let Err(error) = try_kill_sidecars(machine, id) {
         tracing::warn!(instance = %id, "failed to kill the task's secondary containers: {error:#}");
     }
+}
+
+fn try_kill_sidecars(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for member in active_containers(machine, id)?.iter().skip(1) {
+        // A shell whose child is killed first may still exit with code 0.
+        note_stop(machine, member);
+        machine.cgroup(member).kill_all()?;
+    }
+    Ok(())
 }
 
 pub(super) fn recorded_state(machine: &Machine, id: &impl ContainerName) -> Option<ShimState> {

@@ -226,7 +226,10 @@ fn unblock_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
 /// must be durable on the target before the migration completes.
 async fn sync_files(machine: &Machine, id: &InstanceId) {
     let synced = machine.blocking_for(id, |machine, id| {
-        trees(machine, id)?.iter().try_for_each(|(_, dir)| Ok(sync(dir)?))
+        for (_, dir) in &trees(machine, id)? {
+            sync(dir)?;
+        }
+        Ok(())
     });
     if let Err(error) = synced.await {
         tracing::error!("failed to sync container files: {error:#}");

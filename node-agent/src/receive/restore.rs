@@ -489,13 +489,17 @@ fn wake_senders(machine: &Machine, id: &InstanceId) {
     let machine = machine.clone();
     let id = id.clone();
     spawn_blocking(move || {
-        let wake = |member: &InstanceContainer| Ok(wake_local_senders(&machine.freezer(member)?)?);
-        if let Err(error) =
-            active_containers(&machine, &id).and_then(|members| members.iter().try_for_each(wake))
-        {
+        if let Err(error) = try_wake_senders(&machine, &id) {
             tracing::debug!("failed to wake local connections of a restored task: {error:#}");
         }
     });
+}
+
+fn try_wake_senders(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for member in &active_containers(machine, id)? {
+        wake_local_senders(&machine.freezer(member)?)?;
+    }
+    Ok(())
 }
 
 async fn continue_hook(container: &Container, hook: RestoreHook) -> Result<()> {

@@ -100,8 +100,7 @@ fn import_archive(
     let pinned =
         |ImportedImage { reference, image }: &ImportedImage| reference.pinned(&image.manifest);
     // If one image is unusable, undo the whole import, but keep what the node had before it.
-    if let Err(error) = imported.iter().try_for_each(|image| check_name_and_unpack(machine, image))
-    {
+    if let Err(error) = check_and_unpack_all(machine, &imported) {
         for image in imported.iter().filter(|image| !already_stored.contains(&pinned(image))) {
             store.remove(&image.reference, &image.image.manifest)?;
         }
@@ -114,6 +113,13 @@ fn import_archive(
     }
 
     Ok(imported)
+}
+
+fn check_and_unpack_all(machine: &Machine, imported: &[ImportedImage]) -> Result<()> {
+    for image in imported {
+        check_name_and_unpack(machine, image)?;
+    }
+    Ok(())
 }
 
 /// Copies an upload to an unnamed temporary file, and returns the file, rewound.

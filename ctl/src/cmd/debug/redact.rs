@@ -81,10 +81,15 @@ impl Redactor {
     /// Redacts environment variable values from a cluster object's spec and status messages, in
     /// place.
     pub(super) fn redact_object(&self, object: &mut Object) {
-        let clean = |text: &mut String| *text = self.redact_text(text);
-        redact_spec_env(object.spec_mut()).into_iter().for_each(clean);
-        object.texts_mut().into_iter().for_each(clean);
-        status_texts(object).into_iter().for_each(clean);
+        self.redact_each(redact_spec_env(object.spec_mut()));
+        self.redact_each(object.texts_mut());
+        self.redact_each(status_texts(object));
+    }
+
+    fn redact_each(&self, texts: Vec<&mut String>) {
+        for text in texts {
+            *text = self.redact_text(text);
+        }
     }
 }
 

@@ -146,7 +146,11 @@ pub(super) async fn search(
     let found = &response.items;
     match args.output {
         Format::Data(encoding) => out.data(encoding, &Json::of(&response))?,
-        Format::Name => found.iter().try_for_each(|one| out.line(one.name.escape_debug()))?,
+        Format::Name => {
+            for one in found {
+                out.line(one.name.escape_debug())?;
+            }
+        }
         Format::Table | Format::Wide if found.is_empty() => out.note("No results found."),
         Format::Table | Format::Wide => out.table(
             &["NAME", "DESCRIPTION"],

@@ -36,7 +36,11 @@ pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Printer) ->
 
     match format {
         Format::Data(encoding) => out.data(encoding, &lines)?,
-        Format::Name => lines.iter().try_for_each(|line| out.line(&line.name))?,
+        Format::Name => {
+            for line in &lines {
+                out.line(&line.name)?;
+            }
+        }
         Format::Table | Format::Wide => table(&lines, out)?,
     }
 

@@ -189,7 +189,11 @@ pub(super) async fn list(
     let backups = fetch_backups(client, &args.schedule).await?;
     match args.output {
         Format::Data(encoding) => return out.data(encoding, &encoding.adapt(Json::of(&backups))),
-        Format::Name => backups.items.iter().try_for_each(|backup| out.line(&backup.id))?,
+        Format::Name => {
+            for backup in &backups.items {
+                out.line(&backup.id)?;
+            }
+        }
         Format::Table | Format::Wide if backups.items.is_empty() => {
             let schedule_namespace = namespace::of(&args.schedule);
             out.note(format_args!(

@@ -103,9 +103,14 @@ impl ImageFile {
     /// Fails if an entry is malformed, `edit` fails, or the file can't be written.
     pub fn edit_each<'a, M: Message<'a>>(
         &'a self,
-        edit: impl FnMut(&mut M) -> Result<(), MalformedMessage>,
+        mut edit: impl FnMut(&mut M) -> Result<(), MalformedMessage>,
     ) -> Result<(), ImagePatchError> {
-        self.edit(|entries: &mut Vec<M>| entries.iter_mut().try_for_each(edit))
+        self.edit(|entries: &mut Vec<M>| {
+            for entry in entries {
+                edit(entry)?;
+            }
+            Ok(())
+        })
     }
 
     fn split(&self) -> Result<(&[u8], &[u8]), ImagePatchError> {

@@ -162,9 +162,10 @@ pub fn reacquire_frozen(held: &[HeldLock], freezer: &Freezer) -> Result<(), Lock
     }
 
     with_container_stopped(freezer, || {
-        lost.iter().try_for_each(|(pid, locks)| {
-            InjectionSession::while_stopped(*pid, |session| reacquire(session, locks))
-        })
+        for (pid, locks) in &lost {
+            InjectionSession::while_stopped(*pid, |session| reacquire(session, locks))?;
+        }
+        Ok::<(), LockError>(())
     })?;
     Ok(wait_untraced(freezer, FREEZE_TIMEOUT)?)
 }

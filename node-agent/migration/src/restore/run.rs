@@ -290,13 +290,13 @@ impl<'a> RestoreRun<'a> {
         let tree = &self.inputs.cgroups;
         tree.create(&freezer).map_err(|error| refusal(&error))?;
 
-        let entered = self.spec.cgroups.iter().try_for_each(|dir| {
-            let dir =
-                &if dir == freezer.dir() { dir.join(tree.init_cgroup()) } else { dir.clone() };
+        for dir in self.spec.cgroups.iter() {
+            let dir = if dir == freezer.dir() { dir.join(tree.init_cgroup()) } else { dir.clone() };
             fs::write(dir.join("cgroup.procs"), init.to_string())
-                .path_context("move the restored init to cgroup", dir)
-        });
-        entered.map_err(|error| refusal(&error))
+                .path_context("move the restored init to cgroup", &dir)
+                .map_err(|error| refusal(&error))?;
+        }
+        Ok(())
     }
 
     /// Returns the time since the previous call, or since the restore started.

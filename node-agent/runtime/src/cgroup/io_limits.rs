@@ -28,11 +28,12 @@ impl Cgroup {
     /// Fails if the cgroup has no I/O controller, or the kernel lacks `CONFIG_BLK_DEV_THROTTLING`.
     pub fn limit_io(&self, device: u64, rates: IoRates) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Io)?;
-        writes(hierarchy.version, rates).into_iter().try_for_each(|(file, limit)| {
+        for (file, limit) in writes(hierarchy.version, rates) {
             let path = hierarchy.dir.join(file);
             let line = format!("{}:{} {limit}", major(device), minor(device));
-            Ok(fs::write(&path, line).path_context("write", &path)?)
-        })
+            fs::write(&path, line).path_context("write", &path)?;
+        }
+        Ok(())
     }
 }
 

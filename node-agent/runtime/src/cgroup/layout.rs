@@ -166,15 +166,16 @@ fn delegate(own: &Hierarchy, root: &Hierarchy, wanted: &str) -> Result<(), Layou
     let mut downwards: Vec<&Path> =
         root.dir.ancestors().take_while(|dir| dir.starts_with(&own.dir)).collect();
     downwards.reverse();
-    downwards.into_iter().try_for_each(|dir| {
+    for dir in downwards {
         let file = dir.join("cgroup.subtree_control");
         // Best effort: the io controller may not be delegated to this cgroup, and everything else
         // works without it.
         if let Err(error) = fs::write(&file, "+io") {
             tracing::debug!(?dir, "failed to enable the io controller: {error}");
         }
-        write(file, wanted)
-    })
+        write(file, wanted)?;
+    }
+    Ok(())
 }
 
 /// Reads the controllers available in the cgroup v2 hierarchy at `mount_point`. The others may be

@@ -155,7 +155,10 @@ impl Snapshotter {
     }
 
     fn check_unmounted_untouched(&self) -> Result<()> {
-        self.members.iter().try_for_each(Member::check_untouched)
+        for member in &self.members {
+            member.check_untouched()?;
+        }
+        Ok(())
     }
 
     /// Sends the volumes' dirty blocks in rounds while the task keeps writing, for as long as each

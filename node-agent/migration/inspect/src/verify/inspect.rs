@@ -135,7 +135,10 @@ impl Inspection {
                 &objects.chunks(OBJECT_BATCH_SIZE).collect::<Vec<_>>(),
                 &mut snapshot,
                 |some, into| {
-                    some.iter().try_for_each(|object| objects::record(object, &context, into))
+                    for object in some.iter() {
+                        objects::record(object, &context, into)?;
+                    }
+                    Ok(())
                 },
             )?;
             snapshot.merge(namespaces.join().unwrap_or_else(|panic| resume_unwind(panic))?);

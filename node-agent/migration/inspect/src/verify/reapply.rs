@@ -314,11 +314,19 @@ fn overflow_queue(queue: &File, scratch: &Path) -> io::Result<()> {
     fs::remove_file(&path)?;
     let watch = watch?;
 
-    // The kernel coalesces identical consecutive events, so alternate between writes and reads.
-    let filled = (0..=capacity / 2)
-        .try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
+    let filled = cause_events(&file, capacity);
     inotify::remove_watch(queue, watch)?;
     filled?;
 
     discard_events_except_last(EVENT_BYTES, queue)
+}
+
+/// Causes more than `count` inotify events on `file`.
+fn cause_events(file: &File, count: u64) -> io::Result<()> {
+    // The kernel coalesces identical consecutive events, so alternate between writes and reads.
+    for _ in 0..=count / 2 {
+        file.write_all_at(&[0], 0)?;
+        file.read_exact_at(&mut [0], 0)?;
+    }
+    Ok(())
 }

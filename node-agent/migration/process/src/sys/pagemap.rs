@@ -161,7 +161,9 @@ impl PagemapScan {
         let mut rest = span;
         while !rest.is_empty() {
             let (found, end) = self.run(pagemap.as_fd(), rest, regions)?;
-            regions[..found].iter().for_each(&mut each);
+            for region in &regions[..found] {
+                each(region);
+            }
             if end <= rest.start {
                 return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
             }
