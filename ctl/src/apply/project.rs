@@ -91,20 +91,27 @@ pub(super) async fn deploy(
         let mut deployed = Deployed::default();
         let read =
             read_responses(responses, &mut deployed, options, &local_warnings, out, &report).await;
-        match read {
-            Ok(()) => Ok(deployed),
-            // `locate_in_manifests` turns a refusal into a report that says that nothing was
-            // changed. After the first result that is no longer true, so reword the report.
-            Err(error) if error.is::<CallError>() && !deployed.results.is_empty() => {
-                Err(as_partial_failure(request::locate_in_manifests(error, &plain_manifests)))
-            }
-            Err(error) => Err(error),
-        }
+        read.map_err(|error| reword_if_partial(error, &deployed, &plain_manifests))?;
+        anyhow::Ok(deployed)
     };
 
     request::call_and_follow(client, start, out, follow)
         .await
         .map_err(|error| request::locate_in_manifests(error, &plain_manifests))
+}
+
+/// `locate_in_manifests` turns a refusal into a report that says that nothing was changed. After
+/// the first result that is no longer true, so this rewords the report.
+fn reword_if_partial(
+    error: anyhow::Error,
+    deployed: &Deployed,
+    manifests: &[&Manifest],
+) -> anyhow::Error {
+    if error.is::<CallError>() && !deployed.results.is_empty() {
+        as_partial_failure(request::locate_in_manifests(error, manifests))
+    } else {
+        error
+    }
 }
 
 /// Builds a project's images, as far as `policy` requires. An image that several services share is

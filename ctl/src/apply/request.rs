@@ -109,18 +109,20 @@ impl Responses {
         client: &Client,
         out: &mut Printer,
     ) -> anyhow::Result<Vec<Applied>> {
-        let mut results = Vec::new();
-        let collect = async |out: &mut Printer| {
-            while let Some(message) = self.next(out).await? {
-                if let Message::Result(applied) = message {
-                    results.extend(applied.result);
-                }
-            }
-            Ok(())
-        };
-        with_timeout(client, "waiting for the pull", out, collect).await?;
+        let read = async |out: &mut Printer| self.read_results(out).await;
+        let results = with_timeout(client, "waiting for the pull", out, read).await?;
 
         ensure!(!results.is_empty(), "the scheduler closed the stream unexpectedly; try again");
+        Ok(results)
+    }
+
+    async fn read_results(&mut self, out: &mut Printer) -> anyhow::Result<Vec<Applied>> {
+        let mut results = Vec::new();
+        while let Some(message) = self.next(out).await? {
+            if let Message::Result(applied) = message {
+                results.extend(applied.result);
+            }
+        }
         Ok(results)
     }
 
@@ -165,19 +167,25 @@ fn is_interrupted(error: &anyhow::Error) -> bool {
 /// Converts the error of a refused request into errors in its manifests. Returns `None` if the
 /// error isn't caused by a manifest.
 fn problems(manifests: &[&Manifest], status: &Status) -> Option<ManifestProblems> {
-    let locate = |violation: &Violation| {
-        if violation.field == "files" {
-            let (place, problem) = violation.problem.split_once(": ")?;
-            return Some(ManifestProblem::in_file(place, problem));
-        }
-
-        let (index, field) = split_field(&violation.field)?;
-        let manifest = manifests.get(index)?;
-        let is_stale = Reason::of(status) == Some(Reason::EtagMismatch) && field == "metadata.etag";
-        Some(if is_stale { stale(manifest) } else { manifest.problem(field, &violation.problem) })
-    };
+    let locate = |violation: &Violation| locate_violation(manifests, status, violation);
     let found: Vec<_> = violations(status).iter().map(locate).collect::<Option<_>>()?;
     (!found.is_empty()).then_some(ManifestProblems(found))
+}
+
+fn locate_violation(
+    manifests: &[&Manifest],
+    status: &Status,
+    violation: &Violation,
+) -> Option<ManifestProblem> {
+    if violation.field == "files" {
+        let (place, problem) = violation.problem.split_once(": ")?;
+        return Some(ManifestProblem::in_file(place, problem));
+    }
+
+    let (index, field) = split_field(&violation.field)?;
+    let manifest = manifests.get(index)?;
+    let is_stale = Reason::of(status) == Some(Reason::EtagMismatch) && field == "metadata.etag";
+    Some(if is_stale { stale(manifest) } else { manifest.problem(field, &violation.problem) })
 }
 
 fn stale(manifest: &Manifest) -> ManifestProblem {

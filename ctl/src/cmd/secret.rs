@@ -7,12 +7,13 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use dray_api::Object as _;
-use dray_client::{CallError, Client, request_id};
+use dray_client::{CallError, Channel, Client, request_id};
 use dray_model::namespace::explicit;
 use dray_model::secret::{SecretEntries, SecretId, SecretKind, SecretRef};
 use dray_proto::v1::config_service_client::ConfigServiceClient;
 use dray_proto::v1::secret_service_client::SecretServiceClient;
 use dray_proto::v1::{self as wire, PutMode};
+use tonic::{Response, Status};
 
 use super::{ScopeFlag, style};
 use crate::deletion::{self, DeleteOptions};
@@ -220,23 +221,7 @@ async fn print_value(
         );
     };
 
-    let reveal = async |channel| {
-        let name = name.clone();
-        let key = key.clone();
-        match kind {
-            SecretKind::Secret | SecretKind::Registry => {
-                SecretServiceClient::new(channel)
-                    .reveal_secret(wire::RevealSecretRequest { name, key })
-                    .await
-            }
-            SecretKind::Config => {
-                ConfigServiceClient::new(channel)
-                    .reveal_config(wire::RevealConfigRequest { name, key })
-                    .await
-            }
-        }
-    };
-    let revealed = client.call(reveal).await?;
+    let revealed = client.call(|channel| reveal(channel, kind, name.clone(), key.clone())).await?;
 
     // The response is a map, which has only the requested key.
     for value in revealed.values.values() {
@@ -244,4 +229,22 @@ async fn print_value(
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+async fn reveal(
+    channel: Channel,
+    kind: SecretKind,
+    name: String,
+    key: String,
+) -> Result<Response<wire::SecretValues>, Status> {
+    match kind {
+        SecretKind::Secret | SecretKind::Registry => {
+            let request = wire::RevealSecretRequest { name, key };
+            SecretServiceClient::new(channel).reveal_secret(request).await
+        }
+        SecretKind::Config => {
+            let request = wire::RevealConfigRequest { name, key };
+            ConfigServiceClient::new(channel).reveal_config(request).await
+        }
+    }
 }

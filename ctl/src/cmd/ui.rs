@@ -124,20 +124,27 @@ fn new_token() -> String {
 
 fn router(client: Client, token: watch::Receiver<String>) -> Router {
     let client = Arc::new(client);
-    let mut current = token.clone();
-    let forward = async move |request: Request| {
-        current.mark_unchanged();
-        // A call ends together with the token that has started it.
-        let expired = async move { drop(current.changed().await) };
-        match client.forward(request.map(tonic::body::Body::new)).await {
-            Ok(response) => response
-                .map(|body| StreamBody::new(BodyStream::new(body).take_until(expired)))
-                .into_response(),
-            Err(status) => status.into_http(),
-        }
-    };
-    let api = dray_rest::router(Router::new().fallback(forward).into());
+    let current = token.clone();
+    let handler = move |request: Request| forward(client, current, request);
+    let api = dray_rest::router(Router::new().fallback(handler).into());
     dray_rest::console::router().merge(api.layer(from_fn_with_state(token, admit)))
+}
+
+/// Forwards a call to the cluster. The call ends together with the token that has started it.
+async fn forward(
+    client: Arc<Client>,
+    mut token: watch::Receiver<String>,
+    request: Request,
+) -> Response {
+    token.mark_unchanged();
+    let expired = async move { drop(token.changed().await) };
+
+    match client.forward(request.map(tonic::body::Body::new)).await {
+        Ok(response) => response
+            .map(|body| StreamBody::new(BodyStream::new(body).take_until(expired)))
+            .into_response(),
+        Err(status) => status.into_http(),
+    }
 }
 
 async fn admit(

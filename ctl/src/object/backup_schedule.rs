@@ -66,21 +66,21 @@ impl ApiObject for wire::BackupSchedule {
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
 
-        let row = |backup: &wire::TaskBackup| {
-            let last_backup = timestamp_with_age(backup.last_success_at.ms(), now_ms);
-            let size = if_known(backup.size_bytes, bytes);
-            vec![
-                backup.task.clone(),
-                last_backup,
-                size,
-                if_known(backup.read_bytes, bytes),
-                backup.error.clone(),
-            ]
-        };
+        let row = |backup: &wire::TaskBackup| backup_row(backup, now_ms);
         let heading = ["TASK", "LAST BACKUP", "SIZE", "PROGRESS", "ERROR"];
         let table = plain(&heading, tasks(self).iter().map(row).collect());
         Ok(if tasks(self).is_empty() { head } else { head + &section("Backups", &table) })
     }
+}
+
+fn backup_row(backup: &wire::TaskBackup, now_ms: u64) -> Vec<String> {
+    vec![
+        backup.task.clone(),
+        timestamp_with_age(backup.last_success_at.ms(), now_ms),
+        if_known(backup.size_bytes, bytes),
+        if_known(backup.read_bytes, bytes),
+        backup.error.clone(),
+    ]
 }
 
 fn tasks(schedule: &wire::BackupSchedule) -> &[wire::TaskBackup] {

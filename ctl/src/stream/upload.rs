@@ -41,21 +41,8 @@ pub(crate) async fn send<T>(
     // rejects the truncated upload. The real cause is kept here, to be reported instead.
     let read_error = Arc::new(OnceLock::<std::io::Error>::new());
     let attempt = async |channel| {
-        let read_error = Arc::clone(&read_error);
-        let mut count_progress = progress.counter();
         let file = tokio::fs::File::open(path).await?;
-        let reads = ReaderStream::with_capacity(file, UPLOAD_CHUNK_BYTES);
-        let chunks = reads.map_while(move |read| match read {
-            Ok(chunk) => {
-                count_progress(&chunk);
-                Some(chunk)
-            }
-            Err(error) => {
-                read_error.get_or_init(|| error);
-                None
-            }
-        });
-        import(channel, Box::pin(chunks)).await
+        import(channel, read_chunks(file, progress.counter(), Arc::clone(&read_error))).await
     };
     // `FailFast` still fails over: it gives up only after trying every scheduler twice. Each
     // attempt reopens the file, and has no time limit of its own.
@@ -67,4 +54,24 @@ pub(crate) async fn send<T>(
     }
 
     imported.with_context(|| format!("failed to import {}", path.display()))
+}
+
+/// Streams a file. A failed read ends the stream, and is stored in `read_error`.
+fn read_chunks(
+    file: tokio::fs::File,
+    mut count_progress: impl FnMut(&Bytes) + Send + 'static,
+    read_error: Arc<OnceLock<std::io::Error>>,
+) -> BoxStream<'static, Bytes> {
+    let reads = ReaderStream::with_capacity(file, UPLOAD_CHUNK_BYTES);
+    let chunks = reads.map_while(move |read| match read {
+        Ok(chunk) => {
+            count_progress(&chunk);
+            Some(chunk)
+        }
+        Err(error) => {
+            read_error.get_or_init(|| error);
+            None
+        }
+    });
+    Box::pin(chunks)
 }

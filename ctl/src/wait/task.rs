@@ -28,22 +28,24 @@ pub(crate) async fn set_paused(
         .call(async |channel| TaskServiceClient::new(channel).pause_task(request.clone()).await)
         .await?;
 
-    let judge = |_: &Task, current: Option<&Task>| {
-        let current = current.with_context(|| format!("task {name} was deleted while waiting"))?;
-        ensure!(
-            current.pause_requested == paused,
-            "task {name} has exited, or was paused or unpaused by another request"
-        );
-
-        let is_applied = current.paused == paused;
-        Ok(is_applied.then(|| current.clone()))
-    };
-
+    let judge = |_: &Task, current: Option<&Task>| judge_pause(name, paused, current);
     let mut done = with_timeout(client, "waiting for the task's node", out, async |out| {
         wait_for_tasks(client, &[task], judge, out).await
     })
     .await?;
     done.pop().context("the watch returned no task")
+}
+
+/// Returns the task once its node has paused or unpaused it, as `paused` asks.
+fn judge_pause(name: &str, paused: bool, current: Option<&Task>) -> Result<Option<Task>> {
+    let current = current.with_context(|| format!("task {name} was deleted while waiting"))?;
+    ensure!(
+        current.pause_requested == paused,
+        "task {name} has exited, or was paused or unpaused by another request"
+    );
+
+    let is_applied = current.paused == paused;
+    Ok(is_applied.then(|| current.clone()))
 }
 
 /// Watches tasks until `judge` has returned a result for each. `judge` receives a task's initial

@@ -172,7 +172,16 @@ fn restarts_separately(policy: &RestartPolicy) -> bool {
 pub fn combined_health(
     containers: impl IntoIterator<Item = (String, HealthStatus)>,
 ) -> HealthStatus {
-    let named = |(name, health_status)| match health_status {
+    containers
+        .into_iter()
+        .filter_map(|(name, health_status)| named_problem(&name, health_status))
+        .min_by_key(|health| !health.is_unhealthy())
+        .unwrap_or_default()
+}
+
+/// Puts a container's name before the reason why it isn't ready. Returns `None` if it is ready.
+fn named_problem(name: &str, health_status: HealthStatus) -> Option<HealthStatus> {
+    match health_status {
         HealthStatus::Ready => None,
         HealthStatus::Unready { reason } => {
             Some(HealthStatus::Unready { reason: format!("container {name}: {reason}") })
@@ -180,13 +189,7 @@ pub fn combined_health(
         HealthStatus::Unhealthy { reason } => {
             Some(HealthStatus::Unhealthy { reason: format!("container {name}: {reason}") })
         }
-    };
-
-    containers
-        .into_iter()
-        .filter_map(named)
-        .min_by_key(|health| !health.is_unhealthy())
-        .unwrap_or_default()
+    }
 }
 
 pub(crate) fn describe_exit(exit: &Exit) -> String {

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dray_host::clock::unix_ms;
 use dray_model::DesiredState;
-use dray_model::assignment::{Assignment, ImageReport, MigrationReport, TaskReport};
+use dray_model::assignment::{
+    Assignment, ImageReport, MigrationAssignment, MigrationReport, TaskReport,
+};
 use dray_model::ids::{Epoch, MigrationId, TaskId};
 use dray_model::migration::{MigrationStats, Milestone};
 use dray_model::task::TaskPhase;
@@ -76,15 +78,15 @@ impl Reported {
             .migrations
             .values()
             .filter(|migration| self.migrations.insert(migration.migration));
-
-        let refuse = |migration: &dray_model::assignment::MigrationAssignment| MigrationReport {
-            migration: migration.migration,
-            side: migration.side,
-            milestone: Milestone::Failed {
-                failure: "hollow nodes do not support migration".into(),
-            },
-            stats: MigrationStats::default(),
-        };
         new.map(refuse).collect()
+    }
+}
+
+fn refuse(migration: &MigrationAssignment) -> MigrationReport {
+    MigrationReport {
+        migration: migration.migration,
+        side: migration.side,
+        milestone: Milestone::Failed { failure: "hollow nodes do not support migration".into() },
+        stats: MigrationStats::default(),
     }
 }

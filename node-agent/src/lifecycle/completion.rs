@@ -58,15 +58,23 @@ pub(crate) async fn sync_output(
     let main_name = task.map_or("main", |task| task.template.container().name.as_str()).to_owned();
     let instance = id.clone();
 
-    let sync_or_fail = move |machine: &Machine| {
-        let Err(error) = sync_and_record(machine, &instance, &containers) else { return Ok(()) };
+    let work = move |machine: &Machine| sync_or_fail(machine, &instance, &containers, main_name);
+    lifecycle.run_tracked(id, work).await
+}
 
-        let (exit, _) = exit_info(None);
-        let reason = format!("exited with code 0, but its writes may be lost: {error:#}");
-        let cause = ExitCause { container: main_name, exit, reason: Some(reason) };
-        record_exit_cause(machine, &instance, &cause)
-    };
-    lifecycle.run_tracked(id, sync_or_fail).await
+/// Syncs the task's writes. If that fails, records the failure as the cause of the task's exit.
+fn sync_or_fail(
+    machine: &Machine,
+    id: &InstanceId,
+    containers: &[Container],
+    main_name: String,
+) -> Result<()> {
+    let Err(error) = sync_and_record(machine, id, containers) else { return Ok(()) };
+
+    let (exit, _) = exit_info(None);
+    let reason = format!("exited with code 0, but its writes may be lost: {error:#}");
+    let cause = ExitCause { container: main_name, exit, reason: Some(reason) };
+    record_exit_cause(machine, id, &cause)
 }
 
 /// Records the completion of each sidecar of a task whose exit is not recorded yet.

@@ -23,7 +23,7 @@ use dray_agent_core::multi_container::{ExitCause, ExitedContainer, SidecarNeed};
 use dray_model::DesiredState;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::task::ContainerStatus;
+use dray_model::task::{ContainerStatus, Exit};
 use dray_runtime::{Adopted, Container, ContainerPhase, ProcessHandle, ShimEvent, ShimState};
 use tokio::sync::{broadcast, oneshot};
 
@@ -118,19 +118,28 @@ async fn wait_until_ready_or_done(
         return Ok(());
     }
 
-    // Otherwise only an init container that has succeeded lets the start go on.
-    let handle_exit = move |machine: &Machine| {
-        if !exit.success() {
-            let cause = ExitCause { container: member.name, exit, reason };
-            return fail_start(machine, &member.instance, cause);
-        }
+    let handle = move |machine: &Machine| handle_early_exit(machine, member, is_init, exit, reason);
+    lifecycle.run_tracked(&id, handle).await
+}
 
-        anyhow::ensure!(is_init, "the sidecar exited before becoming ready");
-        // An init container is never complete, because it runs again when the whole task restarts.
-        let finished = ExitedContainer { exit, restart: None, is_complete: false };
-        member.record_finished(machine, &finished)
-    };
-    lifecycle.run_tracked(&id, handle_exit).await
+/// Handles the exit of a container that hasn't completed, during the task's start. Only an init
+/// container that has succeeded lets the start go on.
+fn handle_early_exit(
+    machine: &Machine,
+    member: InstanceContainer,
+    is_init: bool,
+    exit: Exit,
+    reason: Option<String>,
+) -> Result<()> {
+    if !exit.success() {
+        let cause = ExitCause { container: member.name, exit, reason };
+        return fail_start(machine, &member.instance, cause);
+    }
+
+    anyhow::ensure!(is_init, "the sidecar exited before becoming ready");
+    // An init container is never complete, because it runs again when the whole task restarts.
+    let finished = ExitedContainer { exit, restart: None, is_complete: false };
+    member.record_finished(machine, &finished)
 }
 
 /// Ends a task whose init container or sidecar has failed during the start: records the cause, and
@@ -195,18 +204,28 @@ pub(super) async fn stop_survivors(lifecycle: &Lifecycle, id: &InstanceId) -> Re
 /// started or stopped, in the agent's observed state `instance`.
 pub(crate) fn observe_containers(machine: &Machine, id: &InstanceId, instance: &mut Instance) {
     instance.update_containers(statuses(machine, id));
-    let need = |(member, status): (InstanceContainer, &ContainerStatus)| {
-        let need = match member.finished(machine) {
-            Some(finished) => SidecarNeed::StartAt(finished.restart?.until_ms),
-            None if status.running && load_health(machine, &member)?.restarts_alone => {
-                SidecarNeed::Stop
-            }
-            None => return None,
-        };
-        Some((member.name, need))
-    };
+
+    instance.sidecar_needs.clear();
     let all = list_containers(machine, id).into_iter().flatten().zip(&instance.containers);
-    instance.sidecar_needs = all.skip(1).filter_map(need).collect();
+    for (member, status) in all.skip(1) {
+        if let Some(need) = sidecar_need(machine, &member, status) {
+            instance.sidecar_needs.insert(member.name, need);
+        }
+    }
+}
+
+fn sidecar_need(
+    machine: &Machine,
+    member: &InstanceContainer,
+    status: &ContainerStatus,
+) -> Option<SidecarNeed> {
+    match member.finished(machine) {
+        Some(finished) => Some(SidecarNeed::StartAt(finished.restart?.until_ms)),
+        None if status.running && load_health(machine, member)?.restarts_alone => {
+            Some(SidecarNeed::Stop)
+        }
+        None => None,
+    }
 }
 
 /// Reads each container's status from its shim's state file. Empty for a single-container task.

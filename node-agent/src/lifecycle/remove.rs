@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
+use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_runtime::remove_tree;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -19,6 +20,7 @@ use crate::instance::{
 };
 use crate::machine::Machine;
 use crate::send;
+use crate::storage::secrets::Secrets;
 
 /// Whether to keep a task instance's logs and volumes when its containers are removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,33 +71,39 @@ pub(crate) async fn delete_containers(
 
     let secrets = lifecycle.secrets.clone();
     let assignment = lifecycle.node.assignment();
-    let delete_all = move |machine: &Machine, id: &InstanceId| {
-        // Delete the main container last: a restarted agent finds the others through it.
-        for member in list_containers(machine, id)?.iter().rev() {
-            // Unless all is discarded, a completed sidecar stays, so that it doesn't run again.
-            if retention == Retention::KeepNothing || !member.is_complete(machine) {
-                delete(machine, member, retention)?;
-            }
-        }
-
-        if retention == Retention::KeepNothing {
-            secrets.remove(id)?;
-            // A partially received volume is deleted, unless the assignment still lists it for
-            // another attempt.
-            close_volumes(machine, id, |dir| assignment.volumes.contains_key(dir))?;
-            remove_container_list(machine, id)?;
-        }
-
-        Ok(())
+    let work = move |machine: &Machine, id: &InstanceId| {
+        delete_all(machine, id, retention, &secrets, &assignment)
     };
-
-    lifecycle
-        .machine
-        .blocking_for(id, delete_all)
-        .await
-        .context("failed to delete the container")?;
+    lifecycle.machine.blocking_for(id, work).await.context("failed to delete the container")?;
 
     delete_network(lifecycle, id).await
+}
+
+/// Deletes an instance's containers, and with `KeepNothing` also what they share.
+fn delete_all(
+    machine: &Machine,
+    id: &InstanceId,
+    retention: Retention,
+    secrets: &Secrets,
+    assignment: &Assignment,
+) -> Result<()> {
+    // Delete the main container last: a restarted agent finds the others through it.
+    for member in list_containers(machine, id)?.iter().rev() {
+        // Unless all is discarded, a completed sidecar stays, so that it doesn't run again.
+        if retention == Retention::KeepNothing || !member.is_complete(machine) {
+            delete(machine, member, retention)?;
+        }
+    }
+
+    if retention == Retention::KeepNothing {
+        secrets.remove(id)?;
+        // A partially received volume is deleted, unless the assignment still lists it for another
+        // attempt.
+        close_volumes(machine, id, |dir| assignment.volumes.contains_key(dir))?;
+        remove_container_list(machine, id)?;
+    }
+
+    Ok(())
 }
 
 async fn delete_network(lifecycle: &Lifecycle, id: &InstanceId) -> Result<()> {

@@ -40,24 +40,24 @@ pub(super) async fn surviving_sidecar(
         return Ok(None);
     }
 
-    let find = |machine: &Machine, id: &InstanceId| {
-        let is_running = |member: &InstanceContainer| {
-            live_container(machine, member).is_ok_and(|(_, state)| {
-                state.phase == ContainerPhase::Running && !state.paused && !state.loading_pages
-            })
-        };
+    lifecycle.machine.blocking_for(id, find_surviving_sidecar).await
+}
 
-        // The first container is the main one.
-        let sidecars = active_containers(machine, id)?.split_off(1);
-        // The sidecars are kept only if all of them run, and nothing has ended the task as a whole.
-        let is_task_intact = exit_cause(machine, id).is_none() && sidecars.iter().all(is_running);
-        if !is_task_intact {
-            return Ok(None);
-        }
-        Ok(sidecars.into_iter().next())
+fn find_surviving_sidecar(machine: &Machine, id: &InstanceId) -> Result<Option<InstanceContainer>> {
+    let is_running = |member: &InstanceContainer| {
+        live_container(machine, member).is_ok_and(|(_, state)| {
+            state.phase == ContainerPhase::Running && !state.paused && !state.loading_pages
+        })
     };
 
-    lifecycle.machine.blocking_for(id, find).await
+    // The first container is the main one.
+    let sidecars = active_containers(machine, id)?.split_off(1);
+    // The sidecars are kept only if all of them run, and nothing has ended the task as a whole.
+    let is_task_intact = exit_cause(machine, id).is_none() && sidecars.iter().all(is_running);
+    if !is_task_intact {
+        return Ok(None);
+    }
+    Ok(sidecars.into_iter().next())
 }
 
 /// Replaces a task's main container while its sidecars keep running. The new container's exit is
@@ -185,28 +185,34 @@ async fn record_failed_restart(
 ) {
     let id = member.instance.clone();
     let thread_lifecycle = lifecycle.clone();
-    let record_exit = move |machine: &Machine| {
-        // Kill whatever has started. This fails if the restart never created the cgroup.
-        let _ = machine.cgroup(&member).kill_all();
-        // There is no exit status to record, so the sidecar counts as killed by SIGKILL.
-        let cause = ExitCause {
-            container: member.name.clone(),
-            exit: sigkill_exit(),
-            reason: Some(reason),
-        };
-        let exited = SidecarExit {
-            cause,
-            failed_probe: false,
-            stopped_with_task: false,
-            ran: Duration::ZERO,
-            earlier_exits,
-        };
-        ContainerRun::current(&thread_lifecycle, &member)?.continue_or_stop_task(exited);
-        anyhow::Ok(())
-    };
+    let record_exit =
+        move |_: &Machine| kill_and_record_exit(&thread_lifecycle, &member, earlier_exits, reason);
     if let Err(error) = lifecycle.run_tracked(&id, record_exit).await {
         tracing::warn!(instance = %id, "failed to schedule the sidecar's next restart: {error:#}");
         // No new backoff was recorded, so wait here, or the restart would be retried at once.
         tokio::time::sleep(SIDECAR_RETRY_DELAY).await;
     }
+}
+
+fn kill_and_record_exit(
+    lifecycle: &Lifecycle,
+    member: &InstanceContainer,
+    earlier_exits: u32,
+    reason: String,
+) -> Result<()> {
+    // Kill whatever has started. This fails if the restart never created the cgroup.
+    let _ = lifecycle.machine.cgroup(member).kill_all();
+
+    // There is no exit status to record, so the sidecar counts as killed by SIGKILL.
+    let cause =
+        ExitCause { container: member.name.clone(), exit: sigkill_exit(), reason: Some(reason) };
+    let exited = SidecarExit {
+        cause,
+        failed_probe: false,
+        stopped_with_task: false,
+        ran: Duration::ZERO,
+        earlier_exits,
+    };
+    ContainerRun::current(lifecycle, member)?.continue_or_stop_task(exited);
+    Ok(())
 }

@@ -8,7 +8,7 @@ use dray_model::DesiredState;
 use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::signal::signal_number;
-use dray_runtime::Adopted;
+use dray_runtime::{Adopted, Container};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -122,18 +122,23 @@ async fn try_stop(
     // Unpause first: a frozen process couldn't use its grace period.
     lifecycle.machine.blocking_for(id, ensure_unpaused).await?;
     let image = lifecycle.node.assignment().tasks.get(&id.task).and_then(|task| task.image.clone());
-    let signal_then_kill = move |machine: &Machine| {
+    let work = move |machine: &Machine| {
         let signal = choose_signal(machine, signal, image.as_ref());
-        let Some(init) = container.init()? else { return Ok(()) };
-        container.signal(signal)?;
-        let has_exited = init.wait(grace)?;
-        if !has_exited {
-            container.kill_all()?;
-        }
-        Ok(())
+        signal_then_kill(&container, signal, grace)
     };
 
-    lifecycle.machine.blocking(signal_then_kill).await
+    lifecycle.machine.blocking(work).await
+}
+
+fn signal_then_kill(container: &Container, signal: i32, grace: Duration) -> Result<()> {
+    let Some(init) = container.init()? else { return Ok(()) };
+    container.signal(signal)?;
+
+    let has_exited = init.wait(grace)?;
+    if !has_exited {
+        container.kill_all()?;
+    }
+    Ok(())
 }
 
 /// Chooses a container's stop signal: the template's, else the image's, else SIGTERM.

@@ -48,21 +48,12 @@ pub(super) fn task_health_with(
     id: &InstanceId,
     known: Option<(&InstanceContainer, &HealthStatus)>,
 ) -> HealthStatus {
-    let probed_health = |member: &InstanceContainer| match known {
-        Some((known_member, health_status)) if known_member.number == member.number => {
-            health_status.clone()
-        }
-        Some(_) | None => {
-            load_health(machine, member).map(|record| record.status).unwrap_or_default()
-        }
-    };
-
     let members =
         list_containers(machine, id).unwrap_or_else(|_| vec![InstanceContainer::main(id)]);
     let mut statuses = Vec::new();
     for member in &members {
         let health_status = match member.finished(machine) {
-            None => probed_health(member),
+            None => probed_health(machine, member, known),
             Some(finished) => match finished.restart {
                 // An exited sidecar that waits for its restart isn't probed. Use the status that
                 // was recorded with its restart backoff.
@@ -78,5 +69,22 @@ pub(super) fn task_health_with(
     match statuses.as_slice() {
         [(_, only)] => only.clone(),
         several => combined_health(several.iter().cloned()),
+    }
+}
+
+/// Returns the result of a container's probes: `known` if that is the container's, and otherwise
+/// the recorded one.
+fn probed_health(
+    machine: &Machine,
+    member: &InstanceContainer,
+    known: Option<(&InstanceContainer, &HealthStatus)>,
+) -> HealthStatus {
+    match known {
+        Some((known_member, health_status)) if known_member.number == member.number => {
+            health_status.clone()
+        }
+        Some(_) | None => {
+            load_health(machine, member).map(|record| record.status).unwrap_or_default()
+        }
     }
 }

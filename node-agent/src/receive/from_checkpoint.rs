@@ -143,15 +143,8 @@ async fn open_inbox(
     let id = task.id.clone();
     let is_copy = id.task != *original;
     let thread_target = target.clone();
-    let create = move |machine: &Machine| -> Result<_> {
-        // The reason why the device numbers have to change, if they do. The original task's stopped
-        // instance may still hold them, so wait briefly for their release.
-        let renumbering = if is_copy {
-            Some(Renumbering::Copy)
-        } else {
-            wait_for_device_numbers(machine, &task.identity)?
-        };
-        let files = IncomingFilesystems::create(&thread_target, &task, renumbering)?;
+    let create = move |_: &Machine| -> Result<_> {
+        let files = create_filesystems(&thread_target, &task, is_copy)?;
         Ok((task, files))
     };
     let (task, files) = target.lifecycle.run_tracked(&id, create).await?;
@@ -168,6 +161,21 @@ async fn open_inbox(
         target.node.warn(Some(&id.task), "FilesRenumbered", message);
     }
     Ok(Inbox::new(target, task, files))
+}
+
+fn create_filesystems(
+    target: &MigrationTarget,
+    task: &IncomingTask,
+    is_copy: bool,
+) -> Result<IncomingFilesystems> {
+    // The reason why the device numbers have to change, if they do. The original task's stopped
+    // instance may still hold them, so wait briefly for their release.
+    let renumbering = if is_copy {
+        Some(Renumbering::Copy)
+    } else {
+        wait_for_device_numbers(&target.machine, &task.identity)?
+    };
+    IncomingFilesystems::create(target, task, renumbering)
 }
 
 /// Waits until the task's device numbers are free, or returns one that stays taken.

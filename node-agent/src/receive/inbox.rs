@@ -18,7 +18,7 @@ use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
 use dray_proto::internal::migrate_response::Message as ResponseMessage;
 use dray_proto::internal::{MigrateChunk, MigrateRequest, MigrateResponse, MigrateVolume};
-use dray_volume::LinkId;
+use dray_volume::{LinkId, LocalReplica};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -157,11 +157,7 @@ impl Inbox {
     ) -> Result<()> {
         let mut replica = self.files.take_replica(&volume.name)?;
         let send = move |_: &Machine| {
-            let mut out = chunk_writer(&responses, |chunk| {
-                Ok(MigrateResponse { message: Some(ResponseMessage::Baseline(chunk)) })
-            });
-            replica.start_resync(volume.link.map(LinkId), &mut out)?;
-            out.flush()?;
+            write_baseline(&mut replica, volume.link.map(LinkId), &responses)?;
             Ok(replica)
         };
 
@@ -347,6 +343,18 @@ impl Inbox {
         }
         self.checksums.take()
     }
+}
+
+fn write_baseline(
+    replica: &mut LocalReplica,
+    link: Option<LinkId>,
+    responses: &ResponseSender<MigrateResponse>,
+) -> Result<()> {
+    let mut out = chunk_writer(responses, |chunk| {
+        Ok(MigrateResponse { message: Some(ResponseMessage::Baseline(chunk)) })
+    });
+    replica.start_resync(link, &mut out)?;
+    Ok(out.flush()?)
 }
 
 fn sync_received_files(machine: &Machine, id: &InstanceId) -> Result<()> {

@@ -12,7 +12,9 @@ use dray_proto::rpc::Streaming;
 use dray_proto::v1::exec_request::Message;
 use dray_proto::v1::exec_response::Message as ResponseMessage;
 use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart};
-use dray_runtime::{Exec, ExecError, ExecRequest as RuntimeExecRequest, ExecStdio, TerminalSize};
+use dray_runtime::{
+    Exec, ExecError, ExecExit, ExecRequest as RuntimeExecRequest, ExecStdio, TerminalSize,
+};
 use futures::FutureExt as _;
 use futures::future::join_all;
 use rustix::termios::{Winsize, tcsetwinsize};
@@ -150,7 +152,7 @@ fn nonblocking(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
 /// readable when the command exits. If `evicted` completes before that, the command is killed so
 /// that its task can migrate.
 async fn forward_until_exit(
-    mut exec: Exec,
+    exec: Exec,
     exit_fd: &AsyncFd<OwnedFd>,
     outputs: &[Output],
     responses: &ResponseSender<ExecResponse>,
@@ -175,17 +177,8 @@ async fn forward_until_exit(
         () = evicted => false,
     };
 
-    // Both branches of `reap` block, so it runs on a thread.
-    let reap = move || {
-        if has_exited {
-            Some(exec.wait())
-        } else {
-            // This kills the command if it is still running, and waits for its helper process.
-            drop(exec);
-            None
-        }
-    };
-    let Ok(exit_result) = run_on_limited_thread(reap).await else { return };
+    let reaped = run_on_limited_thread(move || reap(exec, has_exited)).await;
+    let Ok(exit_result) = reaped else { return };
     let final_response = match exit_result {
         Some(Ok(exit)) => Ok(ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) }),
         Some(Err(error)) => Err(refused(error)),
@@ -195,6 +188,17 @@ async fn forward_until_exit(
         )),
     };
     let _ = responses.send(final_response).await;
+}
+
+/// Returns the exit status of a command that has exited, and kills any other. Blocks in both cases.
+fn reap(mut exec: Exec, has_exited: bool) -> Option<Result<ExecExit, ExecError>> {
+    if has_exited {
+        Some(exec.wait())
+    } else {
+        // This kills the command if it is still running, and waits for its helper process.
+        drop(exec);
+        None
+    }
 }
 
 /// Forwards an exec command's stdout or stderr to the client, until it closes or the command exits.

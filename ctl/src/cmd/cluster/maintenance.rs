@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use dray_api::json::Json;
-use dray_client::{CallError, Client, request_id};
+use dray_client::{CallError, Channel, Client, request_id};
 use dray_proto::time::duration;
 use dray_proto::v1::maintenance_service_client::MaintenanceServiceClient;
 use dray_proto::v1::{
     self as wire, Maintenance, MaintenancePhase, MaintenanceStep, StartMaintenanceRequest,
 };
+use tonic::{Response, Status};
 
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::output::enum_name::title;
@@ -192,29 +193,33 @@ pub(super) async fn run_action(
 /// Makes the call for an action, and returns the maintenance as it is afterwards.
 async fn request_action(action: Action, client: &Client) -> Result<Maintenance, CallError> {
     let request_id = request_id();
+    client.call(|channel| send_action(channel, action, request_id.clone())).await
+}
+
+async fn send_action(
+    channel: Channel,
+    action: Action,
+    request_id: String,
+) -> Result<Response<Maintenance>, Status> {
+    let mut service = MaintenanceServiceClient::new(channel);
     let validate_only = false;
-    let call = async |channel| {
-        let mut service = MaintenanceServiceClient::new(channel);
-        let request_id = request_id.clone();
-        match action {
-            Action::Status | Action::Follow => {
-                service.get_maintenance(wire::GetMaintenanceRequest {}).await
-            }
-            Action::Pause => {
-                let request = wire::PauseMaintenanceRequest { request_id, validate_only };
-                service.pause_maintenance(request).await
-            }
-            Action::Resume => {
-                let request = wire::ResumeMaintenanceRequest { request_id, validate_only };
-                service.resume_maintenance(request).await
-            }
-            Action::Cancel => {
-                let request = wire::CancelMaintenanceRequest { request_id, validate_only };
-                service.cancel_maintenance(request).await
-            }
+    match action {
+        Action::Status | Action::Follow => {
+            service.get_maintenance(wire::GetMaintenanceRequest {}).await
         }
-    };
-    client.call(call).await
+        Action::Pause => {
+            let request = wire::PauseMaintenanceRequest { request_id, validate_only };
+            service.pause_maintenance(request).await
+        }
+        Action::Resume => {
+            let request = wire::ResumeMaintenanceRequest { request_id, validate_only };
+            service.resume_maintenance(request).await
+        }
+        Action::Cancel => {
+            let request = wire::CancelMaintenanceRequest { request_id, validate_only };
+            service.cancel_maintenance(request).await
+        }
+    }
 }
 
 /// Prints the plan of a maintenance, and starts it unless a machine is blocked. `work` says what to

@@ -120,18 +120,22 @@ pub(super) async fn push(
 
     let request = PushImageRequest { name: args.source.clone(), target: target.clone() };
     let what = format!("pushing {} from the cluster to {target}", args.source);
-    let pushing = async |out: &mut Printer| {
-        let events = client
-            .call(async |channel| {
-                ImageServiceClient::new(channel).push_image(request.clone()).await
-            })
-            .await?;
-        follow(events, &what, out).await
-    };
+    let pushing = async |out: &mut Printer| push_and_follow(client, &request, &what, out).await;
     let image = crate::wait::with_timeout(client, "waiting for the push", out, pushing)
         .await
         .context(what)?;
     print_images(out, vec![image], "pushed", args.output)
+}
+
+async fn push_and_follow(
+    client: &Client,
+    request: &PushImageRequest,
+    what: &str,
+    out: &mut Printer,
+) -> anyhow::Result<Image> {
+    let start = async |channel| ImageServiceClient::new(channel).push_image(request.clone()).await;
+    let events = client.call(start).await?;
+    follow(events, what, out).await
 }
 
 /// Runs `clusterctl image search`.

@@ -7,13 +7,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, ensure};
 use dray_api::Object as _;
-use dray_client::{Client, RetryPolicy};
+use dray_client::{Channel, Client, RetryPolicy};
 use dray_proto::v1::import_volume_request::Message;
 use dray_proto::v1::volume_service_client::VolumeServiceClient;
-use dray_proto::v1::{ExportVolumeRequest, ImportVolumeRequest, ImportVolumeStart, Volume};
+use dray_proto::v1::{
+    ExportVolumeRequest, ImportVolumeRequest, ImportVolumeResponse, ImportVolumeStart, Volume,
+};
 use futures::stream::{self, Stream};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tonic::{Response, Status};
 
 use crate::connection::NO_ATTEMPT_TIMEOUT;
 use crate::output::Printer;
@@ -147,19 +150,25 @@ where
     R: AsyncRead + Unpin + Send + 'static,
 {
     let from: TakeOnce<R> = Arc::new(Mutex::new(Some(from)));
-    let send = async |channel| {
-        if from.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
-            return Err(tonic::Status::data_loss(
-                "the upload was interrupted; run the command again",
-            ));
-        }
-
-        VolumeServiceClient::new(channel)
-            .import_volume(import_requests(name.to_owned(), Arc::clone(&from)))
-            .await
-    };
+    let send = |channel| try_import(channel, name.to_owned(), Arc::clone(&from));
     let sent = client.call_with(RetryPolicy::FailFast, NO_ATTEMPT_TIMEOUT, send).await;
     Ok(sent.with_context(|| format!("failed to import {name}"))?.items)
+}
+
+/// Makes one attempt at an import. Fails if an earlier attempt has taken the input.
+async fn try_import<R>(
+    channel: Channel,
+    name: String,
+    from: TakeOnce<R>,
+) -> Result<Response<ImportVolumeResponse>, Status>
+where
+    R: AsyncRead + Unpin + Send + 'static,
+{
+    if from.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
+        return Err(Status::data_loss("the upload was interrupted; run the command again"));
+    }
+
+    VolumeServiceClient::new(channel).import_volume(import_requests(name, from)).await
 }
 
 /// Builds the gRPC request stream that imports a volume: the name, followed by the data. A read

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use crate::blocks::BlockChecksums;
 use crate::content::{CompareOutcome, ContentError, FileDiff};
 use crate::error::TreeSendError;
-use crate::frame::FrameWriter;
+use crate::frame::{FrameError, FrameWriter};
 use crate::mapped::MappedFiles;
 use crate::record::{Entry, EntryKind, Remove, TreeRecord, entry_name, path_of};
 use crate::reserve::Reservations;
@@ -337,41 +337,27 @@ impl<W: Write> RoundSender<'_, W> {
         &mut self,
         found: &SourceEntry<'_>,
         blocks: &mut BlockChecksums,
-        mut is_metadata_sent: bool,
+        is_metadata_sent: bool,
     ) -> Result<CompareOutcome, ContentError> {
         let Some(file) = &found.file else { return Ok(CompareOutcome::Complete) };
-        let out = &mut self.out;
-        let summary = &mut self.summary;
-        // `read_stats` measures only how fast files are read, so the time spent sending is
-        // subtracted.
-        let started = Instant::now();
-        let mut send_time = Duration::ZERO;
-
-        let mut emit = |record: &TreeRecord<'_>| {
-            let send_started = Instant::now();
-            if !is_metadata_sent {
-                is_metadata_sent = true;
-                summary.entries += 1;
-                out.record(&TreeRecord::Entry(found.entry.clone()))?;
-            }
-
-            if let TreeRecord::Block(block) = record {
-                summary.data_bytes += block.data.len() as u64;
-            }
-
-            let sent = out.record(record);
-            send_time += send_started.elapsed();
-            sent
+        let mut sender = ContentSender {
+            out: &mut self.out,
+            summary: &mut self.summary,
+            unsent_entry: if is_metadata_sent { None } else { Some(&found.entry) },
+            send_time: Duration::ZERO,
         };
+        let started = Instant::now();
 
         let size = found.entry.size;
         let buffer = &mut self.buffer;
         let mut diff =
             FileDiff { file, size, blocks, buffer, should_continue: self.should_continue };
-        let outcome = diff.send(&mut emit);
+        let outcome = diff.send(&mut |record: &TreeRecord<'_>| sender.send(record));
         if matches!(outcome, Ok(CompareOutcome::Complete)) {
             self.read_stats.bytes = self.read_stats.bytes.saturating_add(size);
-            self.read_stats.took += started.elapsed().saturating_sub(send_time);
+            // `read_stats` measures only how fast files are read, so the time spent sending is
+            // subtracted.
+            self.read_stats.took += started.elapsed().saturating_sub(sender.send_time);
         }
 
         outcome
@@ -396,6 +382,33 @@ impl<W: Write> RoundSender<'_, W> {
         }
 
         Err(TreeSendError::Changed { path: path_of(found.path) })
+    }
+}
+
+/// Sends the data blocks and holes of one file.
+struct ContentSender<'a, W> {
+    out: &'a mut FrameWriter<W>,
+    summary: &'a mut FileRoundStats,
+    /// The file's metadata, if it has yet to be sent. It must precede the content.
+    unsent_entry: Option<&'a Entry>,
+    send_time: Duration,
+}
+
+impl<W: Write> ContentSender<'_, W> {
+    fn send(&mut self, record: &TreeRecord<'_>) -> Result<(), FrameError> {
+        let started = Instant::now();
+        if let Some(entry) = self.unsent_entry.take() {
+            self.summary.entries += 1;
+            self.out.record(&TreeRecord::Entry(entry.clone()))?;
+        }
+
+        if let TreeRecord::Block(block) = record {
+            self.summary.data_bytes += block.data.len() as u64;
+        }
+
+        let sent = self.out.record(record);
+        self.send_time += started.elapsed();
+        sent
     }
 }
 

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, anyhow};
 use dray_image::{Blob, Digest, ImageReference, PlatformError};
 use dray_proto::{internal as wire, v1};
-use dray_registry::{Login, RegistryClient, RegistryError, RegistrySettings, TrustedKeys};
+use dray_registry::{
+    Login, RegistryClient, RegistryError, RegistrySettings, Repository, TrustedKeys,
+};
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::progress::ProgressTracker;
@@ -99,14 +101,7 @@ pub(crate) async fn push(
 
     let size_bytes = blobs.iter().map(|blob| blob.size).sum();
     progress.reset(size_bytes);
-    let upload = |blob: Blob| async move {
-        let file = machine.images.blob_path(&blob.digest);
-        let progress = progress.clone();
-        let digest = blob.digest.clone();
-        repository
-            .push_blob(&blob, &file, move |bytes| progress.set_transferred(&digest, bytes))
-            .await
-    };
+    let upload = |blob: Blob| upload_blob(machine, repository, blob, progress.clone());
 
     let add_hint = |error| with_host_and_hint(repository.host(), error);
     let uploads = stream::iter(blobs).map(upload).buffer_unordered(MAX_PARALLEL_UPLOADS);
@@ -116,6 +111,17 @@ pub(crate) async fn push(
     let reference = request.reference.clone();
     let digest = image.platform_manifest_digest().to_string();
     Ok(wire::StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 })
+}
+
+async fn upload_blob(
+    machine: &Machine,
+    repository: &Repository,
+    blob: Blob,
+    progress: ProgressTracker,
+) -> Result<(), RegistryError> {
+    let file = machine.images.blob_path(&blob.digest);
+    let digest = blob.digest.clone();
+    repository.push_blob(&blob, &file, move |bytes| progress.set_transferred(&digest, bytes)).await
 }
 
 /// Creates a client for the registry that hosts `repository`.

@@ -47,29 +47,35 @@ pub fn exclude_memory(
     // The gate is a file that pauses CRIU when CRIU opens it, at the point of the dump where the
     // filter can be injected. That needs `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`. Without a gate, CRIU
     // dumps the memory too, which is slow but harmless.
-    let Ok(mut gate) = Gate::create(images) else { return Ok(active) };
+    let Ok(gate) = Gate::create(images) else { return Ok(active) };
     let session = InjectionSession::open(criu)?;
     let criu = SupervisedCriu::new(criu)?;
     let active_flag = Arc::clone(&active);
 
-    let run = move || {
-        raise_priority(THIS_THREAD);
-        // Wait for CRIU to reach the gate, and inject the filter with ptrace. Only this thread
-        // traces CRIU. If the injection fails, CRIU dumps the memory too.
-        if let Ok(listener) = filter::install_at(&mut gate, session, criu.process.as_fd()) {
-            active_flag.store(true, Ordering::Relaxed);
-            let segments = excluded_segments(&excluded);
-            Supervisor { criu, listener, excluded, segments, cached_pagemap: Cell::default() }
-                .run();
-        }
-    };
-
     thread::Builder::new()
         .name("exclude-pages".to_owned())
-        .spawn(run)
+        .spawn(move || supervise(gate, session, criu, excluded, &active_flag))
         .map_err(InjectError::Thread)?;
 
     Ok(active)
+}
+
+/// Waits for CRIU to reach the gate, injects the filter with ptrace, and handles the intercepted
+/// syscalls. Only the calling thread traces CRIU. If the injection fails, CRIU dumps the memory
+/// too.
+fn supervise(
+    mut gate: Gate,
+    session: InjectionSession,
+    criu: SupervisedCriu,
+    excluded: ExcludedMemory,
+    active: &AtomicBool,
+) {
+    raise_priority(THIS_THREAD);
+    let Ok(listener) = filter::install_at(&mut gate, session, criu.process.as_fd()) else { return };
+
+    active.store(true, Ordering::Relaxed);
+    let segments = excluded_segments(&excluded);
+    Supervisor { criu, listener, excluded, segments, cached_pagemap: Cell::default() }.run();
 }
 
 /// The CRIU process whose syscalls are intercepted.
