@@ -154,11 +154,9 @@ impl Machine {
     /// Whether the machine's disk has any volume or volume replica.
     pub(crate) async fn has_volumes(&self) -> Result<bool> {
         let dir = quote(&format!("{}/volumes", self.data_dir(Role::Node)))?;
-        Ok(self
-            .shell
-            .run(&format!("[ ! -d {dir} ] || [ -z \"$(ls {dir})\" ] || echo has volumes"), b"")
-            .await?
-            .contains("has volumes"))
+        let list = format!("[ ! -d {dir} ] || ls {dir} || true");
+        let outputs = self.shell.run_each(&[list]).await?;
+        Ok(outputs.iter().any(|names| !names.is_empty()))
     }
 
     /// Fails if the machine is a node of a cluster, unless that has the ID `cluster`.
