@@ -82,6 +82,11 @@ impl Backups {
         self.cluster.handle().view(State::clone)
     }
 
+    #[tracing::instrument(
+        name = "backup",
+        skip_all,
+        fields(schedule = %backup.schedule, task = %backup.task)
+    )]
     async fn attempt(self, backup: Backup) {
         let mut result =
             BackupResult { inputs: backup.inputs, progress: None, ..backup.last.clone() };
@@ -95,10 +100,11 @@ impl Backups {
         result.attempted_run_ms = backup.run_ms.unwrap_or(result.attempted_run_ms);
         result.attempt_ms = unix_ms();
 
-        let Backup { schedule, task, .. } = &backup;
-        tracing::info!(schedule, %task, error = result.error, "attempted a backup");
+        tracing::info!(error = result.error, "attempted a backup");
         let Some(op) = backups::record(&self.state(), &backup, result) else { return };
         if let Err(error) = self.cluster.propose_as_leader(op).await {
+            // At the level `warn`, the span is disabled.
+            let Backup { schedule, task, .. } = &backup;
             tracing::warn!(schedule, %task, %error, "failed to record the result of a backup");
         }
     }

@@ -126,6 +126,7 @@ impl IngressController {
         }
     }
 
+    #[tracing::instrument(name = "ingress", level = "debug", skip_all)]
     async fn update(&self, state: &State, last_attempt: &mut ConfigureAttempt) -> Result<()> {
         if !last_attempt.is_up_to_date {
             self.configure(state, last_attempt).await?;

@@ -172,6 +172,7 @@ impl Leader {
     }
 
     /// Appends the commands that reconcile the current state.
+    #[tracing::instrument(name = "plan", level = "debug", skip_all)]
     fn add_reconciliation_steps(
         &self,
         steps: &mut Vec<PlanStep>,
@@ -196,6 +197,7 @@ impl Leader {
 
     /// Runs the load balancer once. Placement and drains use the node loads computed here until its
     /// next run.
+    #[tracing::instrument(level = "debug", skip_all)]
     fn balance(&self, balancer: &mut Balancer, planning: &mut PlannerConfig) -> Vec<PlanStep> {
         let started = Instant::now();
         // Frees the last round's loads first, which are as large as the new ones.
@@ -255,6 +257,7 @@ impl Leader {
     /// Proposes all planned commands to Raft in order and waits for the results. Returns whether
     /// any took effect. If none did, replanning at once is pointless, because the same commands
     /// would be rejected again.
+    #[tracing::instrument(level = "debug", skip_all, fields(steps = steps.len()))]
     async fn propose(&self, steps: Vec<PlanStep>) -> bool {
         for step in &steps {
             tracing::debug!(op = ?step.op, reason = step.reason, "plan");

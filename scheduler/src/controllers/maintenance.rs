@@ -62,6 +62,12 @@ impl MaintenanceController {
 
     /// Observes the cluster, asks the node's agent what the current step needs to know, and carries
     /// out the decision.
+    #[tracing::instrument(
+        name = "maintenance",
+        level = "debug",
+        skip_all,
+        fields(node = running.current().map(ToString::to_string), step = ?running.step)
+    )]
     async fn advance(&self, state: &State, running: &Maintenance) {
         // The nodes' loads are needed only for the capacity check before a machine's drain starts.
         let with_loads = running.step == MaintenanceStep::Waiting;
@@ -78,7 +84,9 @@ impl MaintenanceController {
             Some(MaintenanceAction::Propose(change)) => {
                 // This is refused if the maintenance has changed meanwhile. After any failure, the
                 // next call decides again.
-                let _ = self.cluster.propose_as_leader(Op::Maintain(change)).await;
+                if let Err(error) = self.cluster.propose_as_leader(Op::Maintain(change)).await {
+                    tracing::debug!(%error, "failed to record the progress of a maintenance");
+                }
             }
             Some(MaintenanceAction::TransferLeadership(to)) => {
                 self.cluster.handle().transfer_leader(to).await;

@@ -96,11 +96,11 @@ pub(super) async fn admit(
             let Some(_slot) = origin.take_anonymous_call_slot() else {
                 return Status::resource_exhausted("too many calls on one connection").into_http();
             };
-            return next.run(request).await;
+            return run_without_user(request, next).await;
         }
 
         if path.starts_with("/dray.internal.") {
-            return next.run(request).await;
+            return run_without_user(request, next).await;
         }
     }
 
@@ -124,6 +124,13 @@ pub(super) async fn admit(
     let span = tracing::debug_span!("request", call = call.name, user = %caller.identity().name);
     let response = next.run(request).instrument(span).await;
     keep_open_until_sent(response, caller)
+}
+
+/// Runs an internal or anonymous call. Its span ends with the response's headers, so a node's open
+/// session holds none.
+fn run_without_user(request: Request, next: Next) -> impl Future<Output = Response> {
+    let span = tracing::debug_span!("request", call = request.uri().path());
+    next.run(request).instrument(span)
 }
 
 impl Gate {
