@@ -43,6 +43,7 @@ impl NodeNetwork {
     /// Containers that are connected later get the new MTU even then.
     pub async fn set_overlay_mtu(&self, mtu: u32, containers: &[NetNs]) -> Result<(), LinkError> {
         let mtu = mtu.min(self.largest_mtu);
+        tracing::debug!(mtu, "setting the overlay's MTU");
         self.mtu.store(mtu, Ordering::Relaxed);
         for container in containers {
             set_mtu(&Netlink::open_in(container)?, |name| name == CONTAINER_END, mtu).await?;

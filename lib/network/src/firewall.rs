@@ -116,6 +116,7 @@ impl NodeNetwork {
         self.namespace().run(|| {
             let node = rules::Node { spec: self.spec(), is_router: is_router() };
             load("-f", &rules::render(&node, rules))?;
+            tracing::debug!(is_router = node.is_router, "loaded the firewall's rules");
             self.was_router.store(node.is_router, Ordering::Relaxed);
             relax_conntrack();
 
@@ -140,11 +141,13 @@ impl NodeNetwork {
         applied: Option<&FirewallRules>,
         wanted: &FirewallRules,
     ) -> Result<(), FirewallError> {
-        if let Some(added) = applied.and_then(|applied| rules::added_instances(applied, wanted))
-            && self.namespace().run(|| sets::add_instances(&added))?.is_ok()
-        {
-            return Ok(());
+        if let Some(added) = applied.and_then(|applied| rules::added_instances(applied, wanted)) {
+            let Err(error) = self.namespace().run(|| sets::add_instances(&added))? else {
+                return Ok(());
+            };
+            tracing::warn!(%error, "failed to add instances to the firewall, so it is reloaded");
         }
+
         self.apply_firewall(wanted)
     }
 

@@ -83,7 +83,9 @@ impl NodeNetwork {
         let tunnel_entry = self.entry(self.links.tunnel, mac).flags(NeighbourFlags::Own);
         let added = tunnel_entry.destination(node.into()).replace().execute().await;
         added.map_err(LinkError::of("add a forwarding entry on", TUNNEL))?;
-        endpoints.insert(address, node);
+        if endpoints.insert(address, node) != Some(node) {
+            tracing::debug!(%address, %node, "set an endpoint");
+        }
 
         // IP address to MAC.
         let neighbours = self.netlink.handle().neighbours();
@@ -109,7 +111,9 @@ impl NodeNetwork {
         self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Controller)).await?;
         self.delete(neighbour_message(self.links.bridge, address)).await?;
         self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Own)).await?;
-        endpoints.remove(&address);
+        if endpoints.remove(&address).is_some() {
+            tracing::debug!(%address, "removed an endpoint");
+        }
         Ok(())
     }
 

@@ -177,6 +177,7 @@ impl NodeNetwork {
         // After a restart, the kernel still has the previous agent process's forwarding entries.
         network.adopt_forwarding().await?;
 
+        tracing::debug!(?spec, mtu = largest_mtu, "set up the node's network");
         Ok(network)
     }
 
@@ -225,9 +226,14 @@ fn disable_bridge_netfilter() {
     }
 }
 
-/// Writes a sysctl in the calling thread's network namespace, ignoring errors.
+/// Writes a sysctl in the calling thread's network namespace. Skips one that the kernel lacks, and
+/// only logs other errors.
 pub(crate) fn set_sysctl(name: &str, value: &str) {
-    let _ = fs::write(format!("/proc/sys/{name}"), value);
+    if let Err(error) = fs::write(format!("/proc/sys/{name}"), value)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(sysctl = name, value, %error, "failed to set a sysctl");
+    }
 }
 
 /// Gives each new network namespace its own TCP connection hash table, unless the sysctl is already
@@ -235,10 +241,11 @@ pub(crate) fn set_sysctl(name: &str, value: &str) {
 /// with the machine's memory, and listing one namespace's connections scans all of it. With 24 GiB
 /// that takes 2 to 3 ms, and a migration does it four times while the task is frozen.
 fn enable_per_netns_tcp_hash() {
-    let setting = "/proc/sys/net/ipv4/tcp_child_ehash_entries";
-    if fs::read_to_string(setting).is_ok_and(|entries| entries.trim() == "0") {
+    let setting = "net/ipv4/tcp_child_ehash_entries";
+    if fs::read_to_string(format!("/proc/sys/{setting}")).is_ok_and(|entries| entries.trim() == "0")
+    {
         // A failure only makes migrations slower.
-        let _ = fs::write(setting, TCP_EHASH_ENTRIES);
+        set_sysctl(setting, TCP_EHASH_ENTRIES);
     }
 }
 

@@ -125,6 +125,7 @@ impl NodeNetwork {
         &self,
         incoming: &IncomingBuffer,
     ) -> Result<(), PacketBufferError> {
+        tracing::debug!(address = %incoming.address, "buffering a task's incoming packets");
         self.cancel_relay(incoming.address).await;
         Ok(self.steer(Mac::of(incoming.address), self.links.buffer_port, BUFFER_PORT).await?)
     }
@@ -347,6 +348,7 @@ impl PacketBuffer {
         released.lost += self.socket.dropped().map_err(|cause| self.read_error(cause))?;
         // Closing blocks for 6 to 20 ms, until no CPU can still be using the socket.
         drop_in_background(self.socket);
+        tracing::debug!(owner = %self.owner, ?released, "closed a packet buffer");
         Ok(released)
     }
 

@@ -110,6 +110,7 @@ impl NodeNetwork {
 
         self.configure_inside(spec, &inside).await?;
         self.veth_changes.send_replace(());
+        tracing::debug!(instance = %spec.instance, link = %name, "set up a veth pair");
         Ok(())
     }
 
@@ -118,6 +119,7 @@ impl NodeNetwork {
     /// # Errors
     /// As for [`Netlink::delete`].
     pub async fn delete_veth(&self, instance: &str) -> Result<bool, LinkError> {
+        tracing::debug!(instance, "deleting a veth pair");
         self.netlink.delete(&host_end_name(instance)).await
     }
 
@@ -127,6 +129,7 @@ impl NodeNetwork {
     /// # Errors
     /// As for [`Netlink::delete`].
     pub async fn delete_host_end(&self, end: &HostEnd) -> Result<bool, LinkError> {
+        tracing::debug!(link = %end.link, "deleting a veth pair");
         self.netlink.delete(&end.link).await
     }
 

@@ -112,7 +112,9 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
         result => result.map_err(failed("rename the new image to", image))?,
     }
 
-    Ok(sync_parent(image)?)
+    sync_parent(image)?;
+    tracing::debug!(?image, size_bytes, "created a volume");
+    Ok(())
 }
 
 /// Checks that an untrusted disk image has an ext4 superblock without multi-mount protection. This
@@ -186,6 +188,7 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
         return Err(GrowError::Shrink { image: image.to_owned(), size_bytes: old_bytes });
     }
 
+    tracing::debug!(?image, old_bytes, size_bytes, "growing a volume");
     file.set_len(size_bytes).map_err(failed("extend", image))?;
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     device.refresh_capacity()?;
@@ -222,6 +225,7 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     let size_bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
     let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
     let present = file.metadata().map_err(failed("stat", image))?.len();
+    tracing::debug!(?image, old_bytes = present, size_bytes, "growing an unmounted volume");
     file.set_len(size_bytes).map_err(failed("extend", image))?;
 
     // In repair mode e2fsck insists on creating `lost+found`, and fails if no inode or block is

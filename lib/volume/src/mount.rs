@@ -167,6 +167,7 @@ pub fn mount_device(
     )
     .map_err(failed("mount a volume at", dir))?;
 
+    tracing::debug!(?image, ?dir, "mounted a volume");
     Ok(())
 }
 
@@ -189,11 +190,19 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
         }
 
         // Unmounting flushes nothing while another mount namespace still has the file system, and
-        // the image is about to be read. Ignore errors, because a failed file system must still be
-        // unmounted.
-        let _ = sync(dir);
+        // the image is about to be read. A failed file system must still be unmounted.
+        if let Err(error) = sync(dir) {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to sync a volume before unmounting it"
+            );
+        }
+
         match rustix::mount::unmount(dir, UnmountFlags::NOFOLLOW) {
-            Ok(()) => return Ok(()),
+            Ok(()) => {
+                tracing::debug!(?dir, "unmounted a volume");
+                return Ok(());
+            }
             Err(Errno::BUSY) => thread::sleep(UNMOUNT_RETRY_DELAY),
             Err(cause) => return Err(failed("unmount", dir)(cause).into()),
         }
@@ -249,6 +258,7 @@ pub fn freeze(dir: &Path) -> Result<VolumeFreezeGuard, MountError> {
         Err(cause) => return Err(failed("freeze the volume at", dir)(cause).into()),
     }
 
+    tracing::debug!(?dir, holders = locked.count, "froze a volume");
     Ok(VolumeFreezeGuard {
         dir: dir.to_owned(),
         holders: Arc::clone(&holders),
@@ -290,9 +300,13 @@ impl Drop for VolumeFreezeGuard {
         let mut holders = lock(&self.holders);
         if holders.thaws == self.thaws {
             holders.count -= 1;
-            if holders.count == 0 {
-                // Thawing fails only if the volume was unmounted, which also thaws it.
-                let _ = holders.thaw(&self.dir);
+            if holders.count == 0
+                && let Err(error) = holders.thaw(&self.dir)
+            {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to thaw a volume, so writes to it may stay blocked"
+                );
             }
         }
     }
@@ -312,9 +326,13 @@ impl FreezeHolders {
         (self.count, self.thaws) = (0, self.thaws + 1);
         let (volume, _) = open_volume(dir)?;
         match sys::thaw(&volume) {
-            Ok(()) | Err(Errno::INVAL) => Ok(()),
-            Err(cause) => Err(failed("thaw the volume at", dir)(cause).into()),
+            Ok(()) => tracing::debug!(?dir, "thawed a volume"),
+            // The volume isn't frozen.
+            Err(Errno::INVAL) => {}
+            Err(cause) => return Err(failed("thaw the volume at", dir)(cause).into()),
         }
+
+        Ok(())
     }
 }
 

@@ -218,9 +218,11 @@ impl LocalReplica {
     /// Fails if a snapshot is incomplete, or on I/O errors.
     pub fn commit(group: &mut [LocalReplica]) -> Result<(), VolumeReplicaError> {
         let committed = Self::try_commit(group);
-        if committed.is_err() {
-            for replica in group {
-                let _is_repeated_before_any_use = replica.reset();
+        for replica in group {
+            if committed.is_ok() {
+                tracing::debug!(image = ?replica.files.image, "committed a replica's snapshot");
+            } else {
+                replica.reset_after_error();
             }
         }
         committed
@@ -358,10 +360,19 @@ impl LocalReplica {
         if result.is_ok() {
             self.session = Some(session);
         } else {
-            // A failed reset is harmless: `start_resync` repeats it before the next session.
-            let _ = self.reset();
+            self.reset_after_error();
         }
         result
+    }
+
+    /// Only logs a failed reset, because `start_resync` repeats it before the next session.
+    fn reset_after_error(&mut self) {
+        if let Err(error) = self.reset() {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to return a volume replica to its last snapshot"
+            );
+        }
     }
 
     /// Ends the session, and returns to the last committed snapshot.

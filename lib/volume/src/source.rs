@@ -192,7 +192,13 @@ impl BlockSender {
                 (self.on_gap.0)(gap);
                 None
             }
-            Err(_) => None,
+            Err(error) => {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to list a volume's writes, so all its blocks will be compared"
+                );
+                None
+            }
         };
         self.link.map(|link| link.id)
     }
@@ -222,6 +228,7 @@ impl BlockSender {
             self.dirty.merge(&self.unconfirmed);
         } else {
             // The replica is unknown, so compare the whole image with its checksums.
+            tracing::debug!(image = ?path, "comparing all blocks of a volume with its replica");
             self.link = None;
             // As in a round, take the list of written blocks first and only then read the image
             // from disk. A gap in that list doesn't matter, because everything is compared.

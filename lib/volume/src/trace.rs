@@ -186,8 +186,16 @@ impl Drop for Instance {
     fn drop(&mut self) {
         // Under the lock, because the name may have been freed and taken again since the files were
         // closed. If this fails, the next `remove_stale_traces` removes the instance.
-        if let Ok(_lock) = lock_instances(&self.tracefs, FlockOperation::LockExclusive) {
-            let _ = unlinkat(&self.tracefs, &self.path, AtFlags::REMOVEDIR);
+        let removed =
+            lock_instances(&self.tracefs, FlockOperation::LockExclusive).and_then(|_lock| {
+                unlinkat(&self.tracefs, &self.path, AtFlags::REMOVEDIR).map_err(io::Error::from)
+            });
+
+        // Another process may have removed the instance as stale, or be using its name again.
+        if let Err(error) = removed
+            && !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy)
+        {
+            tracing::warn!(path = %self.path, %error, "failed to remove an ftrace instance");
         }
     }
 }

@@ -158,9 +158,18 @@ impl WriteTracker {
 /// [`WriteTracker`], so that a frozen task never waits for the slow teardown of the ftrace
 /// instance.
 fn keep_draining(state: &Arc<Mutex<State>>) {
+    let mut was_failing = false;
     while Arc::strong_count(state) > 1 {
         // The next `take` reports a persistent error, and its audit detects any lost records.
-        let _ = lock(state).drain();
+        let drained = lock(state).drain();
+        if !was_failing && let Err(error) = &drained {
+            tracing::warn!(
+                error = error as &dyn std::error::Error,
+                "failed to read a volume's traced writes"
+            );
+        }
+        was_failing = drained.is_err();
+
         thread::sleep(DRAIN_INTERVAL);
     }
 }

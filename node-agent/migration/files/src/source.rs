@@ -201,12 +201,14 @@ impl TreeSender {
 
         let RoundSender { mut out, summary, .. } = round;
         out.record(&TreeRecord::End(End { digest: self.tree.digest() }))?;
-        let stream_bytes = out.finish()?;
+        let stats = FileRoundStats { stream_bytes: out.finish()?, ..summary };
+        tracing::debug!(round = self.rounds, ?state, ?stats, "sent a round of files");
+
         self.rounds += 1;
         self.last_round_state = state;
         self.poisoned = false;
 
-        Ok(FileRoundStats { stream_bytes, ..summary })
+        Ok(stats)
     }
 
     /// Has the target create the new inodes of a tmpfs, up to the number `highest_inode`. Does

@@ -156,9 +156,12 @@ impl TreeReceiver {
             return Err(TreeApplyError::Diverged);
         }
 
+        let stats = FileRoundStats { stream_bytes: frames.bytes(), ..summary };
+        tracing::debug!(round = self.rounds, ?stats, "applied a round of files");
+
         self.rounds += 1;
         self.poisoned = false;
-        Ok(FileRoundStats { stream_bytes: frames.bytes(), ..summary })
+        Ok(stats)
     }
 
     fn read_start_record(&self, frames: &mut FrameReader<impl Read>) -> Result<(), TreeApplyError> {

@@ -92,6 +92,7 @@ impl LoopbackBlock {
         let closed = netlink::namespace_of(pid).and_then(NftSocket::of).and_then(|filter| {
             // The kernel deletes an owned table when the socket that created it is closed.
             filter.apply(&encode_table_creation(table, TableFlags::Owner))?;
+            tracing::debug!(pid, "blocked a task's loopback traffic");
             Ok(Self { filter, table: Some(table) })
         });
         closed.map_err(|cause| {

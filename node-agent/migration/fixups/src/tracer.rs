@@ -63,6 +63,7 @@ impl RestoreTracer {
         })?;
         seized.recv().map_err(io::Error::other)??;
 
+        tracing::debug!(terminals = terminals.len(), zombies = zombies.len(), "tracing a restore");
         Ok(Some(Self { result, thread }))
     }
 

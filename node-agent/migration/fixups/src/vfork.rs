@@ -65,6 +65,12 @@ fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
         // Threads get longer to leave the vDSO than vfork children get to call execve(2).
         let timeout = if unsettled.in_vdso.is_empty() { EXEC_TIMEOUT } else { VDSO_TIMEOUT };
         if !unsettled.needs_thaw() || started.elapsed() > timeout {
+            tracing::debug!(
+                in_vfork = unsettled.in_vfork.len(),
+                in_vdso = unsettled.in_vdso.len(),
+                took_ms = started.elapsed().as_millis(),
+                "waited for threads to leave vfork and the vDSO"
+            );
             return Ok(());
         }
 

@@ -177,6 +177,7 @@ fn scan_repeatedly(
         };
     }
 
+    tracing::debug!(blockers = report.blockers.len(), "scanned a container for migration blockers");
     Ok(report)
 }
 

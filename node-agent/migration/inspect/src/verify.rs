@@ -129,7 +129,10 @@ impl EarlyInspection {
         let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
         let (container, mut inspection) = match early {
             Some(inspected) => inspected,
-            None => Self::start(spec).0.join().map_err(VerifyError::Inspect)?,
+            None => {
+                tracing::debug!("repeating the early inspection, which has failed or is outdated");
+                Self::start(spec).0.join().map_err(VerifyError::Inspect)?
+            }
         };
 
         if spec.checksums {
@@ -241,6 +244,7 @@ impl RestoreVerifier {
     /// # Errors
     /// Returns `Unconfined` if the container exceeds its security context, and `Changed` or
     /// `Contents` if it differs from the original. After any error, the container must not run.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub fn verify(
         &mut self,
         spec: &RestoreSpec,
@@ -297,6 +301,7 @@ impl RestoreVerifier {
 
         // Inspect again: the early inspection may have seen CRIU's own mappings, or missed state
         // that was reapplied later.
+        tracing::debug!("inspecting the whole restored container");
         let actual = inspect::all(container).map_err(VerifyError::Inspect)?;
         let differences: Vec<_> = expected.missing_from(&actual).filter(is_unwanted).collect();
         if differences.is_empty() {
@@ -360,6 +365,7 @@ pub fn record(spec: &DumpSpec) -> Result<(), VerifyError> {
 /// # Errors
 /// Returns `Changed` or `Contents` if the container differs from the record, and `Snapshot` or
 /// `Inspect` if one of the two can't be read.
+#[tracing::instrument(name = "verify", level = "debug", skip_all)]
 pub fn compare(
     init: i32,
     freezer: &Freezer,

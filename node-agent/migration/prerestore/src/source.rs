@@ -100,6 +100,7 @@ impl Source {
     /// # Errors
     /// Fails if a container's threads can't be stopped or frozen. Each container may then be frozen
     /// or running.
+    #[instrument(name = "stop_threads", level = "debug", skip_all)]
     pub fn freeze(&self) -> Result<Vec<StoppedThreads>> {
         self.containers
             .values()

@@ -87,6 +87,8 @@ impl Target {
                 ContainerCopy::new(create_init(number)?, clocks.minus(host), *replaces_vdso)?,
             );
         }
+
+        tracing::debug!(containers = containers.len(), "started a pre-restore");
         Ok(Self { containers, selected: 0 })
     }
 

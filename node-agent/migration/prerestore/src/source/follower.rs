@@ -78,7 +78,10 @@ impl Follower {
                 }
                 // The check was inconclusive, for example because a process was exiting
                 // (`Unsettled`). The check during the freeze will decide.
-                Err(_) => return Ok(()),
+                Err(error) => {
+                    tracing::debug!(%error, "the early check for pre-restore was inconclusive");
+                    return Ok(());
+                }
             }
         }
 
