@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::rc::Rc;
 
 use crate::digest::{Digest, Hasher};
+use crate::pax::BLOCK_BYTES;
 
 /// Maximum size of an entry's extended tar headers (long names, PAX records), which the tar reader
 /// buffers in memory.
@@ -69,23 +70,44 @@ pub(crate) fn read_document(reader: impl Read, limit: u64) -> io::Result<Vec<u8>
     Ok(document)
 }
 
+/// The cause of the I/O error for a tar archive that ends after an entry's whole content, before
+/// the end of that entry's last block.
+#[derive(Debug, thiserror::Error)]
+#[error("the archive ends in the padding of its last entry")]
+pub(crate) struct MissingPadding;
+
 /// A reader that records and limits the header bytes that the tar reader consumes between entries.
-/// Entry content passes through unchanged.
+/// Entry content passes through unchanged. Fails with [`MissingPadding`] if the archive lacks it.
 pub(crate) struct HeaderRecorder<R> {
     inner: R,
     /// The tar header bytes read so far, or `None` while a tar entry's content is being read.
     headers: Rc<RefCell<Option<Vec<u8>>>>,
+    /// Number of bytes read so far.
+    position: u64,
+    has_ended: bool,
 }
 
 impl<R: Read> Read for HeaderRecorder<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
+        self.position += count as u64;
+        // Only the first end of file counts. One within an entry's content is a truncation, even if
+        // the tar reader goes on to read the padding.
+        let is_first_end = count == 0 && !buffer.is_empty() && !self.has_ended;
+        self.has_ended |= is_first_end;
+
         if let Some(headers) = self.headers.borrow_mut().as_mut() {
             headers.extend_from_slice(&buffer[..count]);
             if headers.len() as u64 > MAX_HEADER_BYTES {
                 return Err(io::Error::other("tar entry header is too large"));
             }
+
+            let content_end = self.position - headers.len() as u64;
+            if is_first_end && self.position < content_end.next_multiple_of(BLOCK_BYTES as u64) {
+                return Err(io::Error::other(MissingPadding));
+            }
         }
+
         Ok(count)
     }
 }
@@ -103,8 +125,12 @@ pub(crate) fn each_entry<R: Read, E>(
     mut visit: impl FnMut(&mut Entry<'_, R>, &[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let recording = Rc::new(RefCell::new(Some(Vec::new())));
-    let mut archive =
-        tar::Archive::new(HeaderRecorder { inner: reader, headers: Rc::clone(&recording) });
+    let mut archive = tar::Archive::new(HeaderRecorder {
+        inner: reader,
+        headers: Rc::clone(&recording),
+        position: 0,
+        has_ended: false,
+    });
     for (entry, number) in archive.entries().map_err(unreadable)?.zip(1_u64..) {
         let mut entry = entry.map_err(unreadable)?;
         if number > max_entries {

@@ -8,7 +8,7 @@ use super::entry::{EntryError, EntryKind, read_kind, read_metadata, relative_pat
 use super::tree::{LayerTree, TreeLocation};
 use super::{LayerError, UnpackLimits, sparse};
 use crate::pax::PaxRecords;
-use crate::stream::{Entry, LimitedReader, each_entry};
+use crate::stream::{Entry, LimitedReader, MissingPadding, each_entry};
 
 const OPAQUE_MARK: &[u8] = b".wh..wh..opq";
 /// Prefix of aufs metadata entries, which appear in archives from old Docker versions.
@@ -38,7 +38,8 @@ pub(super) fn unpack(
 /// builders end a layer right after its last file, and other container engines accept that. A
 /// truncated file fails earlier with a different error.
 fn lacks_padding(error: &LayerError) -> bool {
-    matches!(error, LayerError::Archive(cause) if cause.to_string() == "unexpected EOF during skip")
+    let LayerError::Archive(cause) = error else { return false };
+    cause.get_ref().is_some_and(|inner| inner.is::<MissingPadding>())
 }
 
 struct Unpacker {
@@ -197,6 +198,31 @@ mod tests {
                 is_whole,
                 "{content}"
             );
+        }
+    }
+
+    #[test]
+    fn refuses_layer_that_ends_in_headers_or_unread_content() {
+        let entry = |kind: tar::EntryType, path: &str, size: u64, rest: &[u8]| {
+            let mut header = tar::Header::new_ustar();
+            header.set_entry_type(kind);
+            header.set_path(path).unwrap();
+            header.set_size(size);
+            header.set_cksum();
+            [&header.as_bytes()[..], rest].concat()
+        };
+        // Nothing reads the content of aufs metadata.
+        let skipped = |rest: &[u8]| entry(tar::EntryType::Regular, ".wh..wh.aufs", 5, rest);
+
+        for (case, layer, is_whole) in [
+            ("in the padding", skipped(&[1; 511]), true),
+            ("in the content", skipped(&[1; 4]), false),
+            ("in the next header", skipped(&[1; 513]), false),
+            ("after pax records", entry(tar::EntryType::XHeader, "x", 9, b"9 path=a\n"), false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let unpacked = unpack(layer.as_slice(), dir.path(), &UnpackLimits::default());
+            assert_eq!(unpacked.is_ok(), is_whole, "{case}");
         }
     }
 }
