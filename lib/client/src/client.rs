@@ -17,7 +17,7 @@ use tonic::{Code, Response, Status};
 use tower::ServiceExt as _;
 
 use crate::channel::Channel;
-use crate::error::{CallError, is_vague};
+use crate::error::{CallError, Diagnosis, is_vague};
 
 /// Request timeout unless another one is set.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -345,7 +345,7 @@ impl RetryRound {
     /// Whether to stop retrying the request after this pass over all schedulers.
     fn is_last(&self, retry: RetryPolicy) -> bool {
         let temporary = self.tried.iter().any(|tried| tried.reason == RetryReason::Transient);
-        let is_vague = self.tried.iter().any(|tried| is_vague(&cause(&tried.status)));
+        let is_vague = self.tried.iter().any(|tried| is_vague(&tried.status));
         retry == RetryPolicy::FailFast
             && !temporary
             && self.number > if is_vague { VAGUE_ROUNDS_MAX } else { 0 }
@@ -356,8 +356,8 @@ impl RetryRound {
     fn error(self) -> CallError {
         let why = |tried: &FailedAttempt| cause(&tried.status);
         let errors = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
-        let timed_out =
-            self.tried.iter().all(|tried| tried.status.code() == Code::DeadlineExceeded);
+        let statuses: Vec<&Status> = self.tried.iter().map(|tried| &tried.status).collect();
+        let diagnosis = Diagnosis::of(&statuses);
 
         let responded =
             self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
@@ -365,7 +365,7 @@ impl RetryRound {
             Some(responded) if responded.status.code() != Code::DeadlineExceeded => {
                 responded.status.into()
             }
-            Some(_) | None => CallError::Unreachable { tried: errors, timed_out },
+            Some(_) | None => CallError::Unreachable { tried: errors, diagnosis },
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Errors of API requests, formatted for users.
 
-use dray_proto::status::{Reason, is_distrust, violations};
+use std::error::Error as _;
+
+use dray_proto::status::{Reason, cause, is_distrust, violations};
 use tonic::{Code, Status};
 
 const SLOW_ADVICE: &str = "the schedulers are unreachable or busy, or your user's other calls use \
@@ -13,19 +15,19 @@ pub enum CallError {
     /// No scheduler responded.
     #[error(
         "{}; tried:{}\n{}",
-        if *.timed_out {
+        if *.diagnosis == Diagnosis::TimedOut {
             "no scheduler answered in time"
         } else {
             "unable to connect to any scheduler"
         },
         .tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect::<String>(),
-        if *.timed_out { SLOW_ADVICE.into() } else { advice(.tried) }
+        advice(.diagnosis)
     )]
     Unreachable {
         /// The address of each scheduler tried, and its error.
         tried: Vec<(String, String)>,
-        /// Whether every attempt ran into its timeout.
-        timed_out: bool,
+        /// What the errors have in common, which selects the advice.
+        diagnosis: Diagnosis,
     },
     /// The cluster rejected the request.
     #[error("{}", describe(.0))]
@@ -53,13 +55,44 @@ impl From<Status> for CallError {
     }
 }
 
-/// Whether a scheduler closed the connection without a known reason. TLS 1.3 refuses a client after
-/// its handshake. If that is before the request is sent, hyper drops the reason.
-pub(crate) fn is_vague(cause: &str) -> bool {
-    cause == "connection closed"
+/// The likely reason why no scheduler has responded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Diagnosis {
+    /// Every attempt ran into its timeout.
+    TimedOut,
+    /// One side of a connection has refused the other's certificate.
+    Distrust,
+    /// A scheduler has closed the connection without a known reason.
+    Closed,
+    /// The schedulers aren't running, or can't be reached.
+    Down,
 }
 
-fn advice(tried: &[(String, String)]) -> String {
+impl Diagnosis {
+    /// Draws the conclusion from the error of each scheduler that was tried.
+    pub(crate) fn of(errors: &[&Status]) -> Diagnosis {
+        if errors.iter().all(|status| status.code() == Code::DeadlineExceeded) {
+            Diagnosis::TimedOut
+        } else if errors.iter().any(|status| is_distrust(&cause(status))) {
+            Diagnosis::Distrust
+        } else if errors.iter().any(|status| is_vague(status)) {
+            Diagnosis::Closed
+        } else {
+            Diagnosis::Down
+        }
+    }
+}
+
+/// Whether a scheduler closed the connection without a known reason. TLS 1.3 refuses a client after
+/// its handshake. If that is before the request is sent, hyper drops the reason, and reports the
+/// request as canceled.
+pub(crate) fn is_vague(status: &Status) -> bool {
+    std::iter::successors(status.source(), |&error| error.source())
+        .filter_map(|error| error.downcast_ref::<hyper::Error>())
+        .any(hyper::Error::is_canceled)
+}
+
+fn advice(diagnosis: &Diagnosis) -> String {
     const DISTRUST: &str = "one side doesn't accept the other's certificate: yours has expired or \
                             is from before a rotation of the cluster key, or this is another \
                             cluster; ask an admin for a new context or certificate";
@@ -68,11 +101,11 @@ fn advice(tried: &[(String, String)]) -> String {
                         --server HOST:PORT or --socket PATH\n\
                         if schedulers are lost for good, see docs/recovery.md";
 
-    let any = |is: fn(&str) -> bool| tried.iter().any(|(_, cause)| is(cause));
-    match (any(is_distrust), any(is_vague)) {
-        (true, _) => DISTRUST.into(),
-        (false, true) => format!("probably {DISTRUST}\notherwise, {DOWN}"),
-        (false, false) => DOWN.into(),
+    match diagnosis {
+        Diagnosis::TimedOut => SLOW_ADVICE.into(),
+        Diagnosis::Distrust => DISTRUST.into(),
+        Diagnosis::Closed => format!("probably {DISTRUST}\notherwise, {DOWN}"),
+        Diagnosis::Down => DOWN.into(),
     }
 }
 
@@ -107,21 +140,34 @@ fn describe(status: &Status) -> String {
 mod tests {
     use dray_model::validate::Violation;
     use dray_proto::convert::ValidationError;
+    use hyper_util::rt::TokioIo;
 
     use super::*;
 
-    #[test]
-    fn closed_connection_suggests_both_causes() {
-        for (cause, certificate, down) in [
-            ("received fatal alert: UnknownCA", true, false),
-            ("connection closed", true, true),
-            ("Connection refused (os error 111)", false, true),
+    /// Returns hyper's error for a request whose connection closes before the request is sent.
+    async fn unsent_request() -> Status {
+        let (near, _far) = tokio::io::duplex(1);
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(near)).await.unwrap();
+        let response = sender.send_request(hyper::Request::new(tonic::body::Body::empty()));
+        drop(connection);
+        Status::from_error(Box::new(response.await.unwrap_err()))
+    }
+
+    #[tokio::test]
+    async fn closed_connection_suggests_both_causes() {
+        let failed = |text: &str| Status::from_error(Box::new(std::io::Error::other(text)));
+        for (status, certificate, down) in [
+            (failed("received fatal alert: UnknownCA"), true, false),
+            (unsent_request().await, true, true),
+            (failed("connection closed"), false, true),
+            (failed("Connection refused (os error 111)"), false, true),
         ] {
-            let advice = advice(&[("a".into(), cause.into())]);
+            let advice = advice(&Diagnosis::of(&[&status]));
             assert_eq!(
                 (advice.contains("certificate"), advice.contains("is running")),
                 (certificate, down),
-                "{cause}"
+                "{status:?}"
             );
         }
     }

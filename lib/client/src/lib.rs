@@ -23,7 +23,7 @@ mod watch;
 
 pub use channel::Channel;
 pub use client::{ATTEMPT_TIMEOUT, Client, RESPONSE_BYTES_MAX, RetryPolicy, SetupError};
-pub use error::CallError;
+pub use error::{CallError, Diagnosis};
 pub use kind::{Kind, Selection};
 pub use watch::{Watch, WatchEvent};
 
