@@ -135,7 +135,10 @@ pub fn cause(status: &Status) -> String {
 }
 
 /// Whether a [`cause`] says that one side of a TLS handshake has refused the other's certificate.
-/// The layers between TLS and gRPC keep only the text.
+///
+/// Only the text can tell. In TLS 1.3, a client learns of its refusal after the handshake, when h2
+/// reads the connection, and h2 replaces the cause of an I/O error with its text. A test in
+/// `dray-pki` compares these texts with the errors of rustls.
 pub fn is_distrust(cause: &str) -> bool {
     ["received fatal alert", "invalid peer certificate"].iter().any(|text| cause.contains(text))
 }

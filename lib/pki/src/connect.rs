@@ -159,3 +159,22 @@ async fn connect(
 fn refused(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why)
 }
+
+#[cfg(test)]
+mod tests {
+    use dray_proto::status::is_distrust;
+    use rustls::{AlertDescription, CertificateError, Error};
+
+    #[test]
+    fn distrust_is_recognized_in_the_errors_of_rustls() {
+        for (error, expected) in [
+            (Error::AlertReceived(AlertDescription::UnknownCA), true),
+            (Error::AlertReceived(AlertDescription::CertificateExpired), true),
+            (Error::InvalidCertificate(CertificateError::UnknownIssuer), true),
+            (Error::InvalidCertificate(CertificateError::Revoked), true),
+            (Error::DecryptError, false),
+        ] {
+            assert_eq!(is_distrust(&error.to_string()), expected, "{error}");
+        }
+    }
+}

@@ -281,6 +281,9 @@ fn file_name(task: &str) -> String {
 /// Returns the cause in restic's error output, if it shows that the repository doesn't exist.
 /// restic asks the same question about a server that is merely failing, and `init` would then
 /// overwrite the repository's key.
+///
+/// Only the text can tell: before version 0.17, restic exits with 1 after any fatal error. The
+/// tests run restic against a directory, a REST server and S3.
 fn missing_because(errors: &str) -> Option<&str> {
     let (cause, _) = errors.split_once("Is there a repository")?;
     let is_certain =
@@ -302,6 +305,7 @@ fn failed(action: &str, cause: impl std::fmt::Display) -> BackupError {
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -342,6 +346,43 @@ mod tests {
 
         let (_restic, data) = repository.download(&snapshots[0]).unwrap();
         assert_eq!(read_up_to(data, u64::MAX).await, vec![1; 1 << 20]);
+    }
+
+    #[tokio::test]
+    async fn only_not_found_from_a_server_is_a_missing_repository() {
+        let secret = BTreeMap::from(
+            ["RESTIC_PASSWORD", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_DEFAULT_REGION"]
+                .map(|key| (key.to_owned(), b"hunter2".to_vec())),
+        );
+
+        for (status, is_missing) in [("404 Not Found", true), ("403 Forbidden", false)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let server = tokio::spawn(answer_all(listener, status));
+
+            for backend in ["rest", "s3"] {
+                let location = format!("{backend}:http://{address}/bucket");
+                let repository =
+                    Repository::confined(&location, "backup", secret.clone(), &[]).unwrap();
+                let error = repository.open(false).await.unwrap_err();
+                let found_missing = matches!(error, BackupError::NoRepository { .. });
+                assert_eq!(found_missing, is_missing, "{backend}, {status}: {error}");
+            }
+            server.abort();
+        }
+    }
+
+    /// Answers every HTTP request with `status`. The requests must have no body.
+    async fn answer_all(listener: TcpListener, status: &str) {
+        let response =
+            format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await.unwrap());
+            }
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
     }
 
     #[test]
