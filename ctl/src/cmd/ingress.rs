@@ -211,7 +211,7 @@ async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
     let until_gone = |workload: Option<&wire::Workload>| {
         if workload.is_none() { Break(()) } else { Continue(()) }
     };
-    let gone = async |_: &mut Printer| Ok(client.wait(WORKLOAD, until_gone).await?);
+    let gone = async |_: &mut Printer| Ok(client.watch_until(WORKLOAD, until_gone).await?);
     with_timeout(client, "waiting for the ingress to stop", out, gone).await?;
 
     let task = ingress_task_name();

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! [`Client::call`] sends any request, and fails over between schedulers. [`Client::get`],
-//! [`Client::list`], [`Client::watch`] and [`Client::wait`] work for every [`Kind`] of object.
+//! [`Client::list`], [`Client::watch`] and [`Client::watch_until`] work for every [`Kind`] of
+//! object.
 
 #![forbid(unsafe_code)]
 

@@ -62,7 +62,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the watch can't be opened, or like [`Watch::next`] if it can't be continued.
-    pub async fn wait<T: Kind, R>(
+    pub async fn watch_until<T: Kind, R>(
         &self,
         name: &str,
         mut judge: impl FnMut(Option<&T>) -> ControlFlow<R>,

@@ -141,7 +141,7 @@ async fn wait_until_finished(
     out: &mut Printer,
 ) -> anyhow::Result<Checkpoint> {
     let mut waiting = Spinner::new(out);
-    let finished = client.wait(started.name(), |current: Option<&Checkpoint>| {
+    let finished = client.watch_until(started.name(), |current: Option<&Checkpoint>| {
         let Some(text) = current.and_then(progress_message) else {
             return ControlFlow::Break(current.cloned());
         };

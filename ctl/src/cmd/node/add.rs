@@ -194,7 +194,7 @@ async fn approve_new_address(
 
     // A clone of the node's machine would claim a new address too. The original would then stay
     // ready at the old one, whereas a machine that has really moved goes silent there.
-    let until_not_ready = client.wait(name, |node: Option<&Node>| {
+    let until_not_ready = client.watch_until(name, |node: Option<&Node>| {
         if node.is_some_and(is_ready) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     match tokio::time::timeout(SILENCE_TIMEOUT, until_not_ready).await {

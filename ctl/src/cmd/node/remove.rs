@@ -279,7 +279,7 @@ async fn delete_and_revoke(name: &str, client: &Client) -> Result<()> {
 
     let is_gone =
         |node: Option<&Node>| node.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()));
-    Ok(client.wait(name, is_gone).await?)
+    Ok(client.watch_until(name, is_gone).await?)
 }
 
 async fn request_deletion(
