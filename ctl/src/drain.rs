@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use dray_api::Object as _;
 use dray_api::wait::Verdict;
-use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy, Selection, request_id};
+use dray_client::{CallError, Client, Selection, request_id};
 use dray_proto::status::Reason;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{
     BlockedTask, DrainMethod, DrainNodeRequest, DrainNodeResponse, Event, Liveness, Migration,
-    MigrationPhase, Node, WaitNodeRequest,
+    MigrationPhase, Node,
 };
 
 use crate::connections;
@@ -26,10 +26,6 @@ use crate::wait::{EXIT_INTERRUPTED, WaitFlags, WatchCache, unless_interrupted, w
 
 /// The node's condition that says whether a drain is complete.
 const DRAINED: &str = "Drained";
-
-/// How long one `WaitNode` call lasts. It is below the client's `ATTEMPT_TIMEOUT`, so that a
-/// scheduler that hangs is noticed.
-const WAIT_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval for checking whether connections from outside the cluster are still routed through a
 /// drained node.
@@ -331,20 +327,8 @@ struct DrainEnd {
 /// # Errors
 /// Fails if the node has been uncordoned.
 async fn wait_for_drain_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
-    // `--timeout` also limits each call. The scheduler must respond well before that, so that the
-    // user sees the timeout of the whole wait, and not that of a call.
-    let timeout =
-        client.wait_limit().map_or(WAIT_CALL_TIMEOUT, |limit| WAIT_CALL_TIMEOUT.min(limit / 2));
-    let request = WaitNodeRequest {
-        name: node.into(),
-        condition: DRAINED.into(),
-        timeout: dray_proto::time::duration(timeout),
-    };
-    let wait = async |channel| NodeServiceClient::new(channel).wait_node(request.clone()).await;
-
     loop {
-        let waited = client.call_with(RetryPolicy::UntilTimeout, Some(ATTEMPT_TIMEOUT), wait).await;
-        let has_condition_failed = match waited {
+        let has_condition_failed = match client.wait_briefly::<Node>(node, DRAINED).await {
             Ok(_) => return Ok(DrainEnd::default()),
             Err(error) if error.has_reason(Reason::WaitTimeout) => false,
             Err(error) if error.has_reason(Reason::ConditionFailed) => true,

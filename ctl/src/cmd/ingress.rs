@@ -1,11 +1,11 @@
 //! `ingress`: enables and disables the cluster's ingress, and prints its CA.
 
-use std::ops::ControlFlow::{Break, Continue};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use dray_api::manifest::Definition;
+use dray_api::wait::DELETED;
 use dray_client::{Client, request_id};
 use dray_model::ingress::{NAMESPACE, WORKLOAD};
 use dray_model::namespace::{moved, short};
@@ -208,10 +208,7 @@ async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
             .await?;
     }
 
-    let until_gone = |workload: Option<&wire::Workload>| {
-        if workload.is_none() { Break(()) } else { Continue(()) }
-    };
-    let gone = async |_: &mut Printer| Ok(client.watch_until(WORKLOAD, until_gone).await?);
+    let gone = async |_: &mut Printer| Ok(client.wait::<wire::Workload>(WORKLOAD, DELETED).await?);
     with_timeout(client, "waiting for the ingress to stop", out, gone).await?;
 
     let task = ingress_task_name();

@@ -12,7 +12,7 @@ use crate::error::CallError;
 /// The number of objects per page. The schedulers shorten a page that would be too large.
 const PAGE_SIZE: u32 = 5000;
 
-type RpcResult<T> = Result<Response<T>, Status>;
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// A message of a watch: what happened, to which object, and the log index to resume after.
 pub(crate) type WatchMessage<T> = (wire::WatchEventType, Option<T>, u64);

@@ -12,7 +12,7 @@
 //!
 //! [`Client::call`] sends any request, and fails over between schedulers. [`Client::get`],
 //! [`Client::list`], [`Client::watch`] and [`Client::watch_until`] work for every [`Kind`] of
-//! object.
+//! object. [`Client::wait`] has the schedulers wait for a condition of an [`Awaitable`] one.
 
 #![forbid(unsafe_code)]
 
@@ -20,12 +20,14 @@ mod channel;
 mod client;
 mod error;
 mod kind;
+mod wait;
 mod watch;
 
 pub use channel::Channel;
 pub use client::{ATTEMPT_TIMEOUT, Client, RESPONSE_BYTES_MAX, RetryPolicy, SetupError};
 pub use error::{CallError, Diagnosis};
 pub use kind::{Kind, Selection};
+pub use wait::Awaitable;
 pub use watch::{Watch, WatchEvent};
 
 /// Generates an idempotency key, so that the schedulers apply a retried write only once.

@@ -11,6 +11,9 @@ pub const READY: &str = "Ready";
 /// The condition of a backup schedule whose requested backups are stored.
 pub const RUN_COMPLETED: &str = "RunCompleted";
 
+/// The pseudo-condition of an object that doesn't exist.
+pub const DELETED: &str = "Deleted";
+
 /// The reason of a workload's `Ready` condition while all tasks are ready, but haven't been for
 /// long.
 pub const STABILIZING: &str = "Stabilizing";

@@ -1,12 +1,13 @@
 //! `checkpoint create`: checkpoints a task and waits until the checkpoint is ready.
 
-use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use dray_api::Object as _;
+use dray_api::wait::READY;
 use dray_client::{Client, request_id};
 use dray_model::namespace::explicit;
+use dray_proto::status::Reason;
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
 
@@ -14,7 +15,7 @@ use super::print_machine_readable;
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::object::{ObjectKind, checkpoint_stats, only_task};
 use crate::output::migration::reason;
-use crate::output::progress::Spinner;
+use crate::output::progress::step;
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
 
@@ -134,34 +135,22 @@ async fn follow(
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Shows progress until the checkpoint is ready or has failed.
+/// Returns the checkpoint once it is ready or has failed.
 async fn wait_until_finished(
     client: &Client,
     started: &Checkpoint,
     out: &mut Printer,
 ) -> anyhow::Result<Checkpoint> {
-    let mut waiting = Spinner::new(out);
-    let finished = client.watch_until(started.name(), |current: Option<&Checkpoint>| {
-        let Some(text) = current.and_then(progress_message) else {
-            return ControlFlow::Break(current.cloned());
-        };
-        waiting.set_message(out, text);
-        ControlFlow::Continue(())
-    });
-    let finished = finished.await.context("failed to watch the checkpoint")?;
-    finished.with_context(|| format!("checkpoint/{} was deleted", started.name()))
-}
+    let name = started.name();
+    let doing = format!("{} is creating checkpoint/{name} of {}", started.node, task_name(started));
 
-/// Returns a progress message for the checkpoint, or `None` once it is ready or has failed.
-fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
-    match checkpoint.phase() {
-        CheckpointPhase::Taking | CheckpointPhase::Unspecified => {
-            let name = checkpoint.name();
-            let node = &checkpoint.node;
-            Some(format!("{node} is creating checkpoint/{name} of {}", task_name(checkpoint)))
-        }
-        CheckpointPhase::Ready | CheckpointPhase::Failed => None,
-    }
+    let finished = match step(out, doing, client.wait::<Checkpoint>(name, READY)).await {
+        Ok(ready) => Some(ready),
+        Err(error) if error.has_reason(Reason::ConditionFailed) => client.find(name).await?,
+        Err(error) if error.has_reason(Reason::NotFound) => None,
+        Err(error) => return Err(error).context("failed to wait for the checkpoint"),
+    };
+    finished.with_context(|| format!("checkpoint/{name} was deleted"))
 }
 
 /// Prints the outcome of a finished checkpoint, and what the user can do next.

@@ -1,11 +1,11 @@
 //! `node remove`. The machine may be compromised, so only the cluster says which node and scheduler
 //! it is.
 
-use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_api::Object as _;
+use dray_api::wait::DELETED;
 use dray_client::{Client, Selection, request_id};
 use dray_proto::status::Reason;
 use dray_proto::v1::node_service_client::NodeServiceClient;
@@ -277,9 +277,8 @@ async fn delete_and_revoke(name: &str, client: &Client) -> Result<()> {
         revoked => revoked?,
     }
 
-    let is_gone =
-        |node: Option<&Node>| node.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()));
-    Ok(client.watch_until(name, is_gone).await?)
+    client.wait::<Node>(name, DELETED).await?;
+    Ok(())
 }
 
 async fn request_deletion(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dray_api::Object;
-use dray_api::wait::Verdict;
+use dray_api::wait::{DELETED, Verdict};
 use dray_proto::status::Reason;
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
@@ -18,8 +18,6 @@ use crate::cluster::{RpcResult, STALENESS_MAX};
 pub(in crate::api) const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
 /// The least time between two checks of one waiter.
 const WAIT_PAUSE_MIN: Duration = Duration::from_millis(20);
-/// The pseudo-condition of an object that doesn't exist.
-const DELETED: &str = "Deleted";
 
 impl Api {
     /// Waits until `judge` finds an object's condition met or failed.
