@@ -1,16 +1,18 @@
-//! `wait`: waits until tasks exit, become ready, or are deleted.
+//! `wait`: waits until tasks exit, become ready, or are deleted, or until workloads are ready.
 
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use dray_api::Object;
 use dray_api::wait::{READY, Verdict};
 use dray_client::Client;
-use dray_proto::v1::{Task, TaskPhase};
+use dray_proto::v1::{Task, TaskPhase, Workload};
 use serde_json::json;
 
 use crate::object::{TaskOrWorkload, only_task, tasks_of};
 use crate::output::Printer;
+use crate::output::progress::Spinner;
 use crate::stream::container::ReportFormat;
 use crate::wait::{wait_for_tasks, with_timeout};
 
@@ -22,11 +24,14 @@ Examples:
   # Wait up to 2 minutes for a task to become ready
   clusterctl wait db-0 --for ready --timeout 2m
 
+  # Wait for a whole workload to become ready
+  clusterctl wait workload/web --for ready
+
   # Wait for a task to be deleted
   clusterctl wait web-2 --for delete
 
 Like `docker wait`, this prints one exit code per task and itself exits with 0. A migration does not
-count as an exit. To wait for a whole workload, use `clusterctl rollout status`.";
+count as an exit. Waiting for a workload to be ready fails if its latest release was rolled back.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -47,17 +52,29 @@ enum Condition {
     /// The container has exited, even if it is then restarted
     #[default]
     Exit,
-    /// The task is running and ready
+    /// The task is running and ready, or the workload is ready
     Ready,
     /// The task has been deleted
     Delete,
 }
 
+/// What the command waits for.
+#[derive(Default)]
+struct Targets {
+    /// The tasks in their initial state, against which the condition is judged.
+    tasks: Vec<Task>,
+    /// The names of the workloads that must become ready.
+    workloads: Vec<String>,
+}
+
 /// Runs `clusterctl wait`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Result<ExitCode> {
-    let tasks = initial_tasks(args, client).await?;
+    let Targets { tasks, workloads } = find_targets(args, client).await?;
     let judge = |initial: &Task, current: Option<&Task>| outcome(args.condition, initial, current);
     let exit_codes = with_timeout(client, "waiting for the condition", out, async |out| {
+        for name in &workloads {
+            wait_for_workload(client, name, out).await?;
+        }
         wait_for_tasks(client, &tasks, judge, out).await
     })
     .await?;
@@ -70,33 +87,57 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
             }
         }
         ReportFormat::Json => {
-            let items = tasks
-                .iter()
-                .zip(exit_codes)
-                .map(|(task, code)| json!({ "task": task.name(), "exitCode": code }));
-            out.json(&json!({ "items": items.collect::<Vec<_>>() }))?;
+            let item =
+                |task: &Task, code: Option<i32>| json!({ "task": task.name(), "exitCode": code });
+            let mut items: Vec<_> =
+                tasks.iter().zip(exit_codes).map(|(task, code)| item(task, code)).collect();
+            for name in &workloads {
+                items.extend(tasks_of(client, name).await?.iter().map(|task| item(task, None)));
+            }
+            out.json(&json!({ "items": items }))?;
         }
     }
 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fetches the named tasks in their initial state, against which the condition is judged.
-async fn initial_tasks(args: &Args, client: &Client) -> Result<Vec<Task>> {
-    let mut tasks = Vec::new();
-    for name in &args.tasks {
-        if args.condition == Condition::Delete {
+async fn find_targets(args: &Args, client: &Client) -> Result<Targets> {
+    let mut targets = Targets::default();
+    for text in &args.tasks {
+        match (args.condition, TaskOrWorkload::parse(text)?) {
             // A task that doesn't exist counts as deleted already, so it is no error.
-            match TaskOrWorkload::parse(name)? {
-                TaskOrWorkload::Task(name) => tasks.extend(client.find::<Task>(&name).await?),
-                TaskOrWorkload::Workload(name) => tasks.extend(tasks_of(client, &name).await?),
+            (Condition::Delete, TaskOrWorkload::Task(name)) => {
+                targets.tasks.extend(client.find::<Task>(&name).await?);
             }
-        } else {
-            let task_name = only_task(client, name).await?;
-            tasks.push(client.get::<Task>(&task_name).await?);
+            (Condition::Delete, TaskOrWorkload::Workload(name)) => {
+                targets.tasks.extend(tasks_of(client, &name).await?);
+            }
+            (Condition::Ready, TaskOrWorkload::Workload(name)) => targets.workloads.push(name),
+            (Condition::Ready | Condition::Exit, _) => {
+                let name = only_task(client, text).await?;
+                targets.tasks.push(client.get::<Task>(&name).await?);
+            }
         }
     }
-    Ok(tasks)
+    Ok(targets)
+}
+
+/// Waits until the schedulers find a workload ready, and shows meanwhile what is missing.
+async fn wait_for_workload(client: &Client, name: &str, out: &mut Printer) -> Result<()> {
+    let mut spinner = Spinner::new(out);
+    let show_progress = client.watch_until(name, |workload: Option<&Workload>| {
+        let ready = workload.and_then(|workload| workload.condition(READY));
+        if let Some(Verdict::Pending(why)) = ready.map(Verdict::from) {
+            spinner.set_message_quietly(out, format!("workload/{name}: {why}"));
+        }
+        ControlFlow::<()>::Continue(())
+    });
+
+    // Cancel-safe: both arms only read.
+    tokio::select! {
+        ready = client.wait::<Workload>(name, READY) => Ok(ready.map(drop)?),
+        watched = show_progress => Ok(watched?),
+    }
 }
 
 /// Returns `None` until the condition is met, and then the exit code, if the condition has one.

@@ -23,6 +23,7 @@ type StreamHandler<Q, A> = Box<dyn Fn(Q) -> Vec<Result<A, Status>> + Send + Sync
 pub(crate) struct Script {
     pub(crate) apply: Handler<wire::ApplyRequest, Vec<wire::ApplyResponse>>,
     pub(crate) delete: Handler<wire::DeleteWorkloadRequest, wire::Workload>,
+    pub(crate) wait_workload: Handler<wire::WaitWorkloadRequest, wire::Workload>,
     pub(crate) drain: Handler<wire::DrainNodeRequest, wire::DrainNodeResponse>,
     pub(crate) connections: Handler<wire::ListConnectionsRequest, wire::ListConnectionsResponse>,
     /// Serves `GetNode`, and `WaitNode` by the first condition.
@@ -65,6 +66,7 @@ impl Default for Script {
         Script {
             apply: Box::new(|_| unimplemented()),
             delete: Box::new(|_| unimplemented()),
+            wait_workload: Box::new(|_| unimplemented()),
             drain: Box::new(|_| unimplemented()),
             connections: Box::new(|_| Ok(wire::ListConnectionsResponse::default())),
             node: wire::Node::default(),

@@ -91,6 +91,7 @@ fn route(script: Arc<Script>, call: http::Request<Body>) -> Reply {
             Err(status) => stream::iter([Err(status)]).boxed(),
         }),
         "DeleteWorkload" => unary(call, move |request| (script.delete)(request)),
+        "WaitWorkload" => unary(call, move |request| (script.wait_workload)(request)),
         "DrainNode" => unary(call, move |request| (script.drain)(request)),
         "CreateMigration" => unary(call, move |request| (script.create_migration)(request)),
         "CreateMigrationGroup" => unary(call, move |request| (script.create_group)(request)),

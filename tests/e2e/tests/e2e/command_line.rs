@@ -33,7 +33,7 @@ fn check_names(cluster: &Cluster) -> Result<()> {
     expect(cluster, "exec task two-1 hostname", "two-1")?;
     expect(cluster, "logs deploy/one", "hello")?;
     expect(cluster, "cp deploy/one:/etc/hostname -", "one-0")?;
-    expect(cluster, "wait workload/one --for ready -o json", "one-0")?;
+    expect(cluster, "wait workload/two --for ready -o json", "two-1")?;
     expect(cluster, "migrate one --dry-run", "one-0")?;
     expect(cluster, "describe one-0", "Running")?;
     expect(cluster, "get two -o name", "workload/two")?;
