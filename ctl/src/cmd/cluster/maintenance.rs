@@ -245,11 +245,11 @@ async fn start(
     // A dry run returns the plan. A machine's `blocker` is empty if the machine can go down.
     let dry_run_request = StartMaintenanceRequest { validate_only: true, ..request.clone() };
     let plan = request_start(client, &dry_run_request).await?;
-    let is_blocked = plan.machines.iter().any(|machine| !machine.blocker.is_empty());
+    let is_blocked = has_blocker(&plan);
 
     // JSON output is a single document, so it is the plan only if the command ends here.
     match args.output {
-        ReportFormat::Table => out.bytes(table(&plan).as_bytes())?,
+        ReportFormat::Table => out.bytes(plan_table(&plan).as_bytes())?,
         ReportFormat::Json if args.dry_run || is_blocked => print(&plan, args.output, out)?,
         ReportFormat::Json => {}
     }
@@ -403,20 +403,51 @@ fn print(maintenance: &Maintenance, format: ReportFormat, out: &mut Printer) -> 
         printable_except(&maintenance.message, "\n")
     ))?;
 
-    Ok(out.bytes(table(maintenance).as_bytes())?)
+    Ok(out.bytes(status_table(maintenance).as_bytes())?)
 }
 
-fn table(maintenance: &Maintenance) -> String {
-    plain(&["NODE", "TASKS", "SCHEDULER", "STEP"], maintenance.machines.iter().map(row).collect())
+fn status_table(maintenance: &Maintenance) -> String {
+    let machines = maintenance.machines.iter();
+    let rows = machines.map(|machine| row(machine, title(enum_name::of(machine.step()))));
+    plain(&["NODE", "TASKS", "SCHEDULER", "STEP"], rows.collect())
 }
 
-fn row(machine: &wire::MaintenanceMachine) -> Vec<String> {
+/// Lists the machines in their order. The column of blockers has a heading only if there is one.
+fn plan_table(plan: &Maintenance) -> String {
+    let blocker_heading = if has_blocker(plan) { "BLOCKER" } else { "" };
+    let rows = plan.machines.iter().map(|machine| row(machine, machine.blocker.clone()));
+    plain(&["NODE", "TASKS", "SCHEDULER", blocker_heading], rows.collect())
+}
+
+fn has_blocker(plan: &Maintenance) -> bool {
+    plan.machines.iter().any(|machine| !machine.blocker.is_empty())
+}
+
+fn row(machine: &wire::MaintenanceMachine, last_cell: String) -> Vec<String> {
     let scheduler = if machine.scheduler == 0 { "-".into() } else { machine.scheduler.to_string() };
-    let step = if machine.blocker.is_empty() {
-        title(enum_name::of(machine.step()))
-    } else {
-        format!("Blocked: {}", machine.blocker)
-    };
+    vec![machine.node.clone(), machine.tasks.to_string(), scheduler, last_cell]
+}
 
-    vec![machine.node.clone(), machine.tasks.to_string(), scheduler, step]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_shows_blockers_but_no_steps() {
+        let table = |blocker: &str| {
+            let machine = wire::MaintenanceMachine {
+                node: "node-1".into(),
+                tasks: 2,
+                blocker: blocker.into(),
+                ..Default::default()
+            };
+            plan_table(&Maintenance { machines: vec![machine], ..Default::default() })
+        };
+
+        assert_eq!(table(""), "NODE     TASKS   SCHEDULER\nnode-1   2       -\n");
+        assert_eq!(
+            table("db-0 can't leave"),
+            "NODE     TASKS   SCHEDULER   BLOCKER\nnode-1   2       -           db-0 can't leave\n"
+        );
+    }
 }

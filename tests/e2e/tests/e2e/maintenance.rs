@@ -82,10 +82,7 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
         cluster.apply(&workload("stuck", 0, "migration: {mode: never}"))?;
         let refusal = cluster.ctl_output(&["cluster", "reboot"], b"")?;
         let plan = String::from_utf8_lossy(&refusal.stdout);
-        ensure!(
-            !refusal.status.success() && plan.contains("Blocked: stuck-0 can't leave"),
-            "{refusal:?}"
-        );
+        ensure!(!refusal.status.success() && plan.contains("stuck-0 can't leave"), "{refusal:?}");
         cluster.apply(&workload("stuck", 0, "migration: {mode: never, fallback: restart}"))?;
 
         let dir = cluster.dir().display();
