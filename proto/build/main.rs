@@ -23,12 +23,13 @@ const JSON_MESSAGES: [(&str, &str); 8] = [
 ];
 
 /// The messages that get no derived `Debug`, because their secrets must never appear in logs.
-const MESSAGES_WITH_SECRETS: [&str; 15] = [
+const MESSAGES_WITH_SECRETS: [&str; 16] = [
     ".dray.v1.RegistrySettings",
     ".dray.v1.Secret",
     ".dray.v1.SecretValues",
     ".dray.v1.ApplyRequest",
     ".dray.v1.ApplyComposeRequest",
+    ".dray.v1.DeleteComposeRequest",
     ".dray.v1.ComposeAttachment",
     ".dray.v1.ComposeFile",
     ".dray.v1.EnableIngressRequest",

@@ -43,7 +43,7 @@ macro_rules! opaque_debug {
     )+};
 }
 opaque_debug!(v1: RegistrySettings, Secret, SecretValues, ApplyRequest, EnableIngressRequest);
-opaque_debug!(v1: ApplyComposeRequest, ComposeAttachment, ComposeFile);
+opaque_debug!(v1: ApplyComposeRequest, DeleteComposeRequest, ComposeAttachment, ComposeFile);
 opaque_debug!(v1: CreateTokenResponse, CreateJoinTokenResponse, ClusterKeyFile);
 opaque_debug!(internal: JoinTokenContents, JoinRequest, SchedulerSetup);
 

@@ -62,7 +62,7 @@ const TABLE: &[(Right, &str)] = &[
          CancelMigration CreateCheckpoint DeleteCheckpoint RestoreCheckpoint ExportCheckpoint \
          DeleteVolume AttachVolume MoveVolume FailoverVolumes ExportVolume PutSecret RevealSecret \
          DeleteSecret PutConfig RevealConfig DeleteConfig Exec Attach Forward Signal CopyOut \
-         CopyIn ApplyCompose",
+         CopyIn ApplyCompose DeleteCompose",
     ),
     (
         Right::Cluster(Operator),

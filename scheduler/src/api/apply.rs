@@ -165,7 +165,7 @@ impl Api {
         // A declarative object, such as a namespace or a user, needs a right beyond the call's own.
         for item in items {
             let Checked::Object(object) = &item.object else { continue };
-            let right = put_right(object.spec.kind());
+            let right = right_to("put", object.spec.kind());
             self.require(right, &format!("apply {}", object.key()))?;
         }
 
@@ -402,11 +402,11 @@ impl Api {
     }
 }
 
-/// Returns the right that a kind's `Put` call needs. A kind without such a call is for cluster
-/// admins only.
-fn put_right(kind: &str) -> Right {
-    let put_call = format!("put{kind}");
-    match access::calls().find(|(call, _)| call.eq_ignore_ascii_case(&put_call)) {
+/// Returns the right that a kind's call needs, such as that of `put` and `namespace`. A kind
+/// without such a call is for cluster admins only.
+pub(super) fn right_to(verb: &str, kind: &str) -> Right {
+    let name = format!("{verb}{kind}");
+    match access::calls().find(|(call, _)| call.eq_ignore_ascii_case(&name)) {
         Some((_, right)) => right,
         None => Right::Cluster(Role::Admin),
     }

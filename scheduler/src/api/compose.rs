@@ -1,4 +1,5 @@
 //! `ComposeService`: deploys a Compose project in steps, because its workloads wait for each other.
+//! The module `deletion` deletes one.
 //!
 //! ```text
 //! convert -> check the whole project, and pull its images -> namespace, secrets and configs
@@ -8,6 +9,7 @@
 //! Nothing about a deployment is stored. Every step follows from the cluster state, so the next
 //! call completes an interrupted one.
 
+mod deletion;
 mod dependencies;
 mod project;
 mod request;
@@ -20,7 +22,6 @@ use std::time::Duration;
 use dray_api::Object as _;
 use dray_model::object::key;
 use dray_proto::status::Reason;
-use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::Op;
 use project::CheckedProject;
@@ -31,7 +32,6 @@ use wire::apply_result::Result as Applied;
 use wire::compose_service_server::ComposeService;
 
 use super::apply::{ApplyOptions, Origin};
-use super::kind::WAIT_TIMEOUT_DEFAULT;
 use super::stream::{ResponseStream, Sender, produce};
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
@@ -49,6 +49,7 @@ struct Deployment {
 
 impl ComposeService for Api {
     type ApplyComposeStream = ResponseStream<wire::ApplyResponse>;
+    type DeleteComposeStream = ResponseStream<wire::ApplyResponse>;
 
     async fn apply_compose(
         &self,
@@ -57,10 +58,7 @@ impl ComposeService for Api {
         let mut request = request.into_inner();
         let is_dry_run = request.validate_only;
         let documents = std::mem::take(&mut request.documents);
-        let timeout = match request.timeout {
-            Some(_) => Duration::from_millis(request.timeout.ms()),
-            None => WAIT_TIMEOUT_DEFAULT,
-        };
+        let timeout = request::timeout(&request);
 
         let converted = self.compute_on_thread(move || request::convert(request)).await??;
 
@@ -91,6 +89,13 @@ impl ComposeService for Api {
             deployment.announce().await?;
             if is_dry_run { deployment.dry_run().await } else { deployment.run().await }
         }))
+    }
+
+    async fn delete_compose(
+        &self,
+        request: Request<wire::DeleteComposeRequest>,
+    ) -> RpcResult<Self::DeleteComposeStream> {
+        deletion::start(self, request.into_inner()).await
     }
 }
 

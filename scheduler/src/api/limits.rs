@@ -6,7 +6,7 @@ use axum::body::to_bytes;
 use axum::extract::Request;
 use axum::response::Response;
 use dray_api::size::nested_messages;
-use dray_proto::v1::{ApplyComposeRequest, ApplyRequest, PutWorkloadRequest};
+use dray_proto::v1::{ApplyComposeRequest, ApplyRequest, DeleteComposeRequest, PutWorkloadRequest};
 use tonic::Status;
 
 use super::REQUEST_BYTES_MAX;
@@ -32,6 +32,7 @@ pub async fn check_request(request: Request) -> Result<Request, Response> {
 
     let count_messages = match request.uri().path() {
         "/dray.v1.ComposeService/ApplyCompose" => nested_messages::<ApplyComposeRequest>,
+        "/dray.v1.ComposeService/DeleteCompose" => nested_messages::<DeleteComposeRequest>,
         "/dray.v1.ApplyService/Apply" => nested_messages::<ApplyRequest>,
         "/dray.v1.WorkloadService/PutWorkload" => nested_messages::<PutWorkloadRequest>,
         _ => return Ok(request),

@@ -52,7 +52,7 @@ const REJECTIONS_PER_MINUTE: usize = 10;
 const FILE_CALLS: [&str; 5] =
     ["CopyIn", "CopyOut", "ListFileChanges", "ExportCheckpoint", "ExportVolume"];
 /// So do the calls that expand a short text, and keep the result for as long as they are open.
-const EXPANDING_CALLS: [&str; 2] = ["Apply", "ApplyCompose"];
+const EXPANDING_CALLS: [&str; 3] = ["Apply", "ApplyCompose", "DeleteCompose"];
 /// So does a call with a larger request than this.
 const LARGE_REQUEST_BYTES: usize = 64 << 10;
 /// Room for gRPC's framing.

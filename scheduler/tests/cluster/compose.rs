@@ -1,9 +1,11 @@
-//! Tests of `ApplyCompose`. The cluster has no nodes, so no task starts.
+//! Tests of `ApplyCompose` and `DeleteCompose`. The cluster has no nodes, so no task starts.
 
+use dray_client::Channel;
 use dray_proto::status::{Reason, violations};
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use futures::TryStreamExt;
+use tonic::{Code, Status};
 use wire::apply_response::Message;
 use wire::compose_service_client::ComposeServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
@@ -92,4 +94,75 @@ async fn project_is_checked_and_applied_in_order() {
         open_calls.push(tenant.apply_compose(waiting.clone()).await.unwrap());
     }
     assert_eq!(reason(tenant.apply_compose(waiting).await.map(drop)), Reason::Overloaded);
+}
+
+/// Builds the request that deletes the project of [`request`].
+fn deletion(other: &str) -> wire::DeleteComposeRequest {
+    let wire::ApplyComposeRequest { files, environment, attachments, .. } = request(other);
+    wire::DeleteComposeRequest { files, environment, attachments, ..Default::default() }
+}
+
+/// Calls `DeleteCompose`, and returns its messages without those about waits.
+async fn delete(
+    channel: &Channel,
+    request: wire::DeleteComposeRequest,
+) -> Result<Vec<Message>, Status> {
+    let mut client = ComposeServiceClient::new(channel.clone());
+    let responses = client.delete_compose(request).await?.into_inner();
+    let responses: Vec<wire::ApplyResponse> = responses.try_collect().await?;
+
+    let messages = responses.into_iter().filter_map(|response| response.message);
+    Ok(messages.filter(|message| !matches!(message, Message::Waiting(_))).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn project_is_pruned_and_deleted_with_the_callers_rights() {
+    let (lab, admin) = TestCluster::start_single().await;
+    let deleted = |object: &str| Message::Deleted(object.into());
+    let kept = |why: &str| Message::Note(format!("namespace/shop is kept because {why}"));
+
+    let project = request("old: {image: i, environment: [PASSWORD=a]}");
+    let applying = ComposeServiceClient::new(admin.clone()).apply_compose(project).await.unwrap();
+    applying.into_inner().try_collect::<Vec<_>>().await.unwrap();
+    WorkloadServiceClient::new(admin.clone()).put_workload(workload("own.shop", 0)).await.unwrap();
+    let token = lab.put_user("ann", &["operator:shop"]).await.text;
+    let tenant = lab.anonymous(1).with_token(&token).unwrap();
+
+    // Neither a refused call nor a dry run deletes anything.
+    let refused = delete(&tenant, deletion("own: {image: i}")).await.unwrap_err();
+    assert!(refused.message().contains("does not belong to this project"), "{refused}");
+    let prune = wire::DeleteComposeRequest { prune: true, ..deletion("") };
+    let with_volumes = wire::DeleteComposeRequest { volumes: true, ..prune.clone() };
+    assert_eq!(reason(delete(&tenant, with_volumes).await), Reason::InvalidField);
+
+    let dry_run = wire::DeleteComposeRequest { validate_only: true, ..deletion("") };
+    let orphan = Message::Orphan("old.shop".into());
+    let wanted = [orphan, deleted("workload/db.shop"), deleted("secret/db-env.shop")];
+    assert_eq!(delete(&tenant, dry_run).await.unwrap(), wanted);
+
+    let dry_run = wire::DeleteComposeRequest { validate_only: true, ..prune.clone() };
+    let pruned = [deleted("workload/old.shop"), deleted("secret/old-env.shop")];
+    assert_eq!(delete(&tenant, dry_run).await.unwrap(), pruned);
+    assert_eq!(workload_names(admin.clone()).await, ["db.shop", "old.shop", "own.shop"]);
+
+    assert_eq!(delete(&tenant, prune).await.unwrap(), pruned);
+    assert_eq!(workload_names(admin.clone()).await, ["db.shop", "own.shop"]);
+
+    // A secret of the files is gone at once, and a workload only after its tasks.
+    let note = kept("it still has workload/own.shop");
+    let wanted = [deleted("secret/db-env.shop"), deleted("workload/db.shop"), note];
+    assert_eq!(delete(&tenant, deletion("")).await.unwrap(), wanted);
+
+    // A document that the caller may not delete fails the call, but doesn't stop the others.
+    WorkloadServiceClient::new(admin.clone()).put_workload(workload("other", 0)).await.unwrap();
+    let document = |name: &str| wire::Document {
+        object: workload(name, 0).workload.map(wire::document::Object::Workload),
+    };
+    let documents = vec![document("other"), document("own.shop")];
+    let refused = delete(&tenant, wire::DeleteComposeRequest { documents, ..deletion("") }).await;
+    assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(workload_names(admin.clone()).await, ["other"]);
+
+    assert_eq!(delete(&tenant, deletion("")).await.unwrap(), [kept("you may not delete it")]);
+    assert_eq!(delete(&admin, deletion("")).await.unwrap(), [deleted("namespace/shop")]);
 }

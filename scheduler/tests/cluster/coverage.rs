@@ -65,6 +65,7 @@ const CLUSTER: Tests = &[
          GetEvent ListEvents WatchEvents",
     ),
     ("compose::project_is_checked_and_applied_in_order", "ApplyCompose"),
+    ("compose::project_is_pruned_and_deleted_with_the_callers_rights", "DeleteCompose"),
     ("disasters::backup_is_restored_only_where_that_is_safe", "BackupCluster RestoreCluster"),
     ("disasters::survivor_recovers_and_shuts_out_the_old_voters", "RecoverCluster"),
     ("membership::unsafe_changes_are_refused", "AddScheduler RemoveScheduler"),

@@ -157,7 +157,7 @@ fn about_blog(of: MessageDescriptor, method: &MethodDescriptor) -> DynamicMessag
             ("manifests", _) => {
                 text("{apiVersion: dray/v1, kind: Secret, metadata: {name: a.blog}, data: {a: b}}")
             }
-            ("files", Some(of)) if method.name() == "ApplyCompose" => {
+            ("files", Some(of)) if method.name().ends_with("Compose") => {
                 let mut file = DynamicMessage::new(of.clone());
                 file.set_field_by_name("text", text("{name: blog, services: {db: {image: i}}}"));
                 Value::List(vec![Value::Message(file)])

@@ -46,6 +46,33 @@ impl CheckedProject {
         state: &State,
         is_dry_run: bool,
     ) -> Result<CheckedProject, Status> {
+        let project = CheckedProject::validate(converted, documents, state, is_dry_run)?;
+
+        let mut violations = project.foreign_objects(state);
+        violations.extend(project.missing_externals(state));
+        check_violations(violations)?;
+        Ok(project)
+    }
+
+    /// Checks a project that won't be applied, so its images and external secrets needn't exist.
+    pub(super) fn for_deletion(
+        converted: Project,
+        documents: Vec<wire::Document>,
+        state: &State,
+    ) -> Result<CheckedProject, Status> {
+        let is_dry_run = true;
+        let project = CheckedProject::validate(converted, documents, state, is_dry_run)?;
+
+        check_violations(project.foreign_objects(state))?;
+        Ok(project)
+    }
+
+    fn validate(
+        converted: Project,
+        documents: Vec<wire::Document>,
+        state: &State,
+        is_dry_run: bool,
+    ) -> Result<CheckedProject, Status> {
         let (mut definitions, origins): (Vec<_>, Vec<_>) =
             collect_definitions(&converted, documents, state)?.into_iter().unzip();
         pin_built_images(&converted, &mut definitions, state, is_dry_run)?;
@@ -63,12 +90,26 @@ impl CheckedProject {
         }
 
         let orphans = find_orphans(&converted, &items, state);
-        let project = CheckedProject { converted, items, origins, orphans };
+        Ok(CheckedProject { converted, items, origins, orphans })
+    }
 
-        let mut violations = project.foreign_objects(state);
-        violations.extend(project.missing_externals(state));
-        check_violations(violations)?;
-        Ok(project)
+    /// Returns the objects of the Compose files and the documents, without a generated namespace.
+    pub(super) fn defined_objects(&self) -> impl Iterator<Item = Change> {
+        self.items.iter().zip(&self.origins).filter_map(|(item, origin)| match origin {
+            ItemOrigin::Generated(manifest) if manifest.kind() == "Namespace" => None,
+            ItemOrigin::Generated(_) | ItemOrigin::Document(_) => Some(item.change()),
+        })
+    }
+
+    /// Returns the `external` secrets and configs, each with its ID.
+    pub(super) fn external_secrets(&self) -> impl Iterator<Item = (SecretId, &External)> {
+        self.converted.external.iter().map(|external| {
+            let manifest = &external.manifest;
+            let kind =
+                if manifest.kind() == "Config" { SecretKind::Config } else { SecretKind::Secret };
+            let name = namespace::qualify(manifest.name(), &self.converted.name);
+            (SecretId { kind, name }, external)
+        })
     }
 
     pub(super) fn workloads(&self) -> impl Iterator<Item = &CheckedWorkload> {
@@ -131,11 +172,9 @@ impl CheckedProject {
         let defined: Vec<Change> = self.items.iter().map(Item::change).collect();
 
         let mut violations = Vec::new();
-        for External { manifest, key } in &self.converted.external {
+        for (id, External { manifest, key }) in self.external_secrets() {
             let name = manifest.name();
-            let kind =
-                if manifest.kind() == "Config" { SecretKind::Config } else { SecretKind::Secret };
-            let id = SecretId { kind, name: namespace::qualify(name, project) };
+            let kind = id.kind;
             if state.secret(&id).is_none() && !defined.contains(&Change::Secret(Box::new(id))) {
                 let problem = format!(
                     "an external {kind} must be in the project's namespace, and {project} has no \

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use dray_compose::{Attachment, Bundle, ComposeOptions, Permissions, Project, SourceLocation};
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
+use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use tonic::Status;
 
 use crate::api::error::invalid;
+use crate::api::kind::WAIT_TIMEOUT_DEFAULT;
 
 /// Maximum number of Compose files, env files and attachments. Each bind mount may look at every
 /// attachment.
@@ -23,6 +26,30 @@ pub(super) fn convert(request: wire::ApplyComposeRequest) -> Result<Project, Sta
         let violations = problems.iter().map(|one| violation(&one.location, &one.text)).collect();
         ValidationError { violations }.into()
     })
+}
+
+/// Returns the limit of each of a request's pulls and waits.
+pub(super) fn timeout(request: &wire::ApplyComposeRequest) -> Duration {
+    match request.timeout {
+        Some(_) => Duration::from_millis(request.timeout.ms()),
+        None => WAIT_TIMEOUT_DEFAULT,
+    }
+}
+
+/// Returns the fields that a deletion shares with a deployment.
+pub(super) fn as_apply_request(request: wire::DeleteComposeRequest) -> wire::ApplyComposeRequest {
+    wire::ApplyComposeRequest {
+        files: request.files,
+        project: request.project,
+        environment: request.environment,
+        profiles: request.profiles,
+        env_files: request.env_files,
+        attachments: request.attachments,
+        directory: request.directory,
+        documents: request.documents,
+        timeout: request.timeout,
+        validate_only: request.validate_only,
+    }
 }
 
 /// Describes a problem at a place in the project's files.

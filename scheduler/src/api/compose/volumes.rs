@@ -33,7 +33,7 @@ use crate::api::error::{check_violations, refusal_status};
 use crate::api::kind::{RECHECK_INTERVAL, if_match};
 
 /// An etag that no object has. Only a missing object passes a condition on it.
-const ABSENT_ETAG: &str = "absent";
+pub(super) const ABSENT_ETAG: &str = "absent";
 
 /// A workload's name and the names of the volumes it mounts.
 type Mounts<'a> = (WorkloadName, Vec<&'a str>);
