@@ -15,15 +15,17 @@ use dray_client::Client;
 use dray_compose::Project;
 use dray_model::selector::Selector;
 use dray_proto::v1::apply_result::Result as Applied;
-use dray_proto::v1::{ApplyRequest, Change, ObjectResult, PutWorkloadResponse, Workload};
+use dray_proto::v1::{
+    ApplyRequest, Change, DeleteComposeRequest, ObjectResult, PutWorkloadResponse, Workload,
+};
 use project::{BuildPolicy, DeployOptions, Deployed};
 use prune::PruneScope;
 use request::apply_manifests;
 
 use crate::connection::Connection;
-use crate::deletion::{DeleteOptions, delete_quietly, parse_selector, wait_until_deleted};
+use crate::deletion::{parse_selector, wait_until_deleted};
 use crate::manifest::{self, ComposeArgs, Manifests};
-use crate::object::{self, Object, ObjectSelection};
+use crate::object::{self, Object, ObjectKind, ObjectSelection};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, enum_name, style};
 use crate::render::diff;
@@ -151,26 +153,27 @@ async fn prune(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let pruned = scope.delete_absent(client, args.dry_run).await?;
-    report_pruned(args, &pruned, out)?;
-
-    // A secret has no labels that a selector could match.
-    if args.selector.is_none() {
-        let mut former_users = Vec::new();
-        if args.dry_run {
-            former_users.extend(pruned.names.iter().cloned());
-            former_users.extend(manifests.workloads().map(|workload| workload.name().to_owned()));
+    let pruned = match scope {
+        PruneScope::Project => {
+            let options = DeleteComposeRequest {
+                prune: true,
+                validate_only: args.dry_run,
+                no_wait: true,
+                ..Default::default()
+            };
+            let report =
+                |object: &str, _: &str, out: &mut Printer| report_pruned(args, object, out);
+            project::delete(client, manifests, options, out, report).await?;
+            ObjectSelection { kind: ObjectKind::Workload, names: orphans.to_vec() }
         }
-
-        let options = DeleteOptions { ignore_not_found: true, ..Default::default() };
-        for secrets in project::obsolete_secrets(client, manifests, &former_users).await? {
-            // The schedulers would refuse a dry run, in which the secrets are still in use.
-            if !args.dry_run {
-                delete_quietly(client, &secrets, options).await?;
+        PruneScope::Selected(workloads) => {
+            let pruned = workloads.delete_absent(client, args.dry_run).await?;
+            for name in &pruned.names {
+                report_pruned(args, &format!("workload/{name}"), out)?;
             }
-            report_pruned(args, &secrets, out)?;
+            pruned
         }
-    }
+    };
 
     for name in orphans.iter().filter(|name| !pruned.names.contains(name)) {
         project::warn_about_orphan(name, out);
@@ -184,19 +187,14 @@ async fn prune(
     Ok(())
 }
 
-fn report_pruned(
-    args: &ApplyOptions,
-    pruned: &ObjectSelection,
-    out: &mut Printer,
-) -> std::io::Result<()> {
-    for name in &pruned.names {
-        let line = format!("{}/{name} pruned{}", pruned.kind.singular(), dry_suffix(args.dry_run));
-        // Machine-readable output must have stdout to itself, and notes go to stderr.
-        if args.output.is_human_readable() {
-            out.line(line)?;
-        } else {
-            out.note(line);
-        }
+/// Prints that an object, given as `KIND/NAME`, was pruned.
+fn report_pruned(args: &ApplyOptions, object: &str, out: &mut Printer) -> std::io::Result<()> {
+    let line = format!("{object} pruned{}", dry_suffix(args.dry_run));
+    // Machine-readable output must have stdout to itself, and notes go to stderr.
+    if args.output.is_human_readable() {
+        out.line(line)?;
+    } else {
+        out.note(line);
     }
 
     Ok(())

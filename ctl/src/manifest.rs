@@ -15,7 +15,6 @@ use std::sync::Arc;
 pub(crate) use compose::ComposeArgs;
 use dray_api::manifest::{Definition, Document, identify, parse, qualify};
 use dray_api::tree::Problem;
-use dray_model::secret::{SecretId, SecretKind};
 use dray_proto::v1::Workload;
 use file::ManifestFile;
 pub(crate) use problem::{ManifestProblem, ManifestProblems};
@@ -129,18 +128,6 @@ impl Manifests {
         self.all.iter_mut().filter_map(|manifest| match &mut manifest.document.definition {
             Definition::Workload(workload) => Some(workload),
             _ => None,
-        })
-    }
-
-    /// Returns the kinds and names of the secrets and configs that come from Compose files.
-    pub(crate) fn generated_secrets(&self) -> impl Iterator<Item = SecretId> {
-        self.all.iter().filter(|manifest| manifest.is_generated()).filter_map(|manifest| {
-            let kind = match manifest.document.definition {
-                Definition::Secret(_) => SecretKind::Secret,
-                Definition::Config(_) => SecretKind::Config,
-                _ => return None,
-            };
-            Some(SecretId { kind, name: manifest.name().into() })
         })
     }
 

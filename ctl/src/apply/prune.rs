@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use dray_api::Object as _;
 use dray_client::{Client, Selection};
-use dray_compose::PROJECT_LABEL;
 use dray_model::namespace;
 use dray_model::selector::Selector;
 use dray_proto::v1::Workload;
@@ -16,7 +15,15 @@ use crate::object::{ObjectKind, ObjectSelection, workload_status};
 
 /// Which workloads may be pruned.
 #[derive(Debug)]
-pub(super) struct PruneScope {
+pub(super) enum PruneScope {
+    /// Those of the Compose project. The scheduler finds and deletes them.
+    Project,
+    Selected(SelectedWorkloads),
+}
+
+/// The workloads that match a label selector.
+#[derive(Debug)]
+pub(super) struct SelectedWorkloads {
     label_selector: String,
     namespaces: BTreeSet<String>,
     /// The workloads of the files, also those of inactive Compose profiles.
@@ -39,23 +46,17 @@ impl PruneScope {
             bail_usage!("--prune needs a workload in the files; to delete all, use `delete -l`");
         }
 
-        let (label_selector, namespaces) = match (selector, &manifests.project) {
-            (Some(selector), _) => {
-                check_selects_all(selector, manifests)?;
-                let namespaces: BTreeSet<String> =
-                    kept.iter().map(|name| namespace::of(name).into()).collect();
-                (selector.to_string(), namespaces)
-            }
-            (None, Some(project)) => {
-                // A Compose project has a namespace of the same name.
-                let namespaces = BTreeSet::from([project.name.clone()]);
-                (format!("{PROJECT_LABEL}={}", project.name), namespaces)
-            }
+        let selector = match (selector, &manifests.project) {
+            (Some(selector), _) => selector,
+            (None, Some(_)) => return Ok(PruneScope::Project),
             (None, None) => bail_usage!(
                 "--prune needs -l with labels that all of the files' workloads have, as in \
                  `--prune -l app=shop`"
             ),
         };
+        check_selects_all(selector, manifests)?;
+        let namespaces: BTreeSet<String> =
+            kept.iter().map(|name| namespace::of(name).into()).collect();
 
         // The workloads of inactive profiles are in the Compose files, but have no manifests.
         if let Some(project) = &manifests.project {
@@ -64,9 +65,12 @@ impl PruneScope {
             );
         }
 
-        Ok(PruneScope { label_selector, namespaces, kept })
+        let label_selector = selector.to_string();
+        Ok(PruneScope::Selected(SelectedWorkloads { label_selector, namespaces, kept }))
     }
+}
 
+impl SelectedWorkloads {
     /// Starts to delete the workloads that the files lack, and returns them.
     pub(super) async fn delete_absent(
         &self,

@@ -7,8 +7,9 @@ use dray_api::Object as _;
 use dray_client::{Client, Selection};
 use dray_model::VolumeId;
 use dray_model::namespace::{self, qualify};
+use dray_model::object::key;
 use dray_model::selector::Selector;
-use dray_proto::v1::Volume;
+use dray_proto::v1::{DeleteComposeRequest, Volume};
 use tonic::Code;
 
 use crate::apply::project;
@@ -17,8 +18,9 @@ use crate::deletion::{
     DeleteOptions, delete_and_wait, delete_objects, parse_selector, report_when_deleted,
 };
 use crate::error::{UsageError, bail_usage};
-use crate::manifest::{self, ComposeArgs, Manifests};
+use crate::manifest::{self, ComposeArgs, Manifest, Manifests};
 use crate::object::{self, Object, ObjectKind, ObjectSelection};
+use crate::output::text::dry_suffix;
 use crate::output::{Printer, Scope};
 use crate::restart::{RestartOptions, restart_tasks};
 use crate::wait::WaitFlags;
@@ -62,6 +64,9 @@ If an object cannot be deleted, the others are still deleted and the exit code i
 
 Delete a node only if its machine is permanently shut down: its tasks are restarted on other nodes.
 If the machine comes back, it joins as a new node and removes its leftover state.";
+
+/// What a dry run says about a secret or config in the files, whose users it doesn't check.
+const SECRET_DRY_RUN_OUTCOME: &str = "deleted, unless another workload uses it (dry run)";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -112,6 +117,10 @@ pub(crate) async fn run(
         Some(manifest::load(&args.files, &args.compose, connection)?)
     };
     let mut targets = match &manifests {
+        Some(manifests) if manifests.project.is_some() => {
+            delete_project(args, manifests, &connection.client()?, out).await?;
+            return Ok(ExitCode::SUCCESS);
+        }
         Some(manifests) => Targets::in_manifests(manifests)?,
         None => Targets::on_command_line(args, namespace)?,
     };
@@ -130,25 +139,46 @@ pub(crate) async fn run(
         return restart_tasks(&client, &targets.main.names, options, out).await;
     }
 
-    if let Some(manifests) = &manifests {
-        project::check_owns_names(&client, manifests, out).await?;
-    }
-
-    let is_project = manifests.as_ref().is_some_and(|manifests| manifests.project.is_some());
     let options = DeleteOptions {
         dry_run: args.dry_run,
         force: args.force,
         volumes: args.volumes,
-        // A Compose project may have been only partially applied.
-        ignore_not_found: args.ignore_not_found || is_project,
+        ignore_not_found: args.ignore_not_found,
     };
-    let mut exit_codes = delete_in_order(&client, targets, options, args.wait, out).await?;
-    if let Some(manifests) = &manifests {
-        exit_codes.extend(clean_up_project(&client, manifests, options, out).await?);
-    }
+    let exit_codes = delete_in_order(&client, targets, options, args.wait, out).await?;
 
     let first_failure = exit_codes.into_iter().find(|code| *code != ExitCode::SUCCESS);
     Ok(first_failure.unwrap_or(ExitCode::SUCCESS))
+}
+
+/// Has the cluster delete a Compose project and the other manifests' objects.
+async fn delete_project(
+    args: &Args,
+    manifests: &Manifests,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let options = DeleteComposeRequest {
+        validate_only: args.dry_run,
+        volumes: args.volumes,
+        no_wait: !args.wait.is_enabled(),
+        ..Default::default()
+    };
+    let report = |object: &str, outcome: &str, out: &mut Printer| {
+        if args.dry_run && manifests.all.iter().any(|manifest| defines_secret(manifest, object)) {
+            out.line(format_args!("{object} {SECRET_DRY_RUN_OUTCOME}"))
+        } else {
+            out.line(format_args!("{object} {outcome}{}", dry_suffix(args.dry_run)))
+        }
+    };
+
+    project::delete(client, manifests, options, out, report).await
+}
+
+/// Whether a manifest defines `object`, which is given as `KIND/NAME`, and is a secret or config.
+fn defines_secret(manifest: &Manifest, object: &str) -> bool {
+    let kind = manifest.kind();
+    key(&kind, manifest.name()) == object && kind.parse::<ObjectKind>().is_ok_and(is_secret)
 }
 
 /// Returns the names of a namespace's objects that match `selector`. Prints a note if none does.
@@ -186,10 +216,7 @@ async fn delete_in_order(
         // In a dry run the workloads still use their secrets, so the schedulers would reject the
         // deletion.
         if options.dry_run && is_secret(kind) {
-            let kind = kind.singular();
-            out.line(format_args!(
-                "{kind}/{name} deleted, unless another workload uses it (dry run)"
-            ))?;
+            out.line(format_args!("{}/{name} {SECRET_DRY_RUN_OUTCOME}", kind.singular()))?;
             continue;
         }
 
@@ -237,47 +264,6 @@ async fn volumes_of(client: &Client, workloads: &[String]) -> anyhow::Result<Vec
 
 fn is_owned_by(volume: &VolumeId, workloads: &[String]) -> bool {
     workloads.iter().any(|name| name == volume.task.workload.as_str())
-}
-
-/// Deletes what remains of a Compose project after the objects in its files: the secrets and
-/// configs of its former services, its namespace, and with `--volumes`, the volumes that no
-/// workload has taken along. Returns the exit code of each step.
-async fn clean_up_project(
-    client: &Client,
-    manifests: &Manifests,
-    options: DeleteOptions,
-    out: &mut Printer,
-) -> anyhow::Result<Vec<ExitCode>> {
-    let Some(project) = &manifests.project else { return Ok(Vec::new()) };
-    let mut exit_codes = Vec::new();
-
-    let mut former_users = Vec::new();
-    if options.dry_run {
-        former_users.extend(manifests.workloads().map(|workload| workload.name().to_owned()));
-    }
-    for secrets in project::obsolete_secrets(client, manifests, &former_users).await? {
-        if options.dry_run {
-            // The schedulers would refuse, because the secrets may still be in use.
-            for name in &secrets.names {
-                out.line(format_args!("{}/{name} deleted (dry run)", secrets.kind.singular()))?;
-            }
-        } else {
-            exit_codes.push(delete_objects(client, &secrets, options, out).await?.exit_code);
-        }
-    }
-
-    if options.volumes {
-        let kept_volumes = project::kept_volumes(client, manifests, project).await?;
-        // The `volumes` option is only for deleting a workload.
-        let options = DeleteOptions { volumes: false, ..options };
-        exit_codes.push(delete_objects(client, &kept_volumes, options, out).await?.exit_code);
-    }
-
-    if !options.dry_run {
-        project::delete_namespace(client, project, out).await?;
-    }
-
-    Ok(exit_codes)
 }
 
 fn is_secret(kind: ObjectKind) -> bool {

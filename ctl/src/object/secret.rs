@@ -7,7 +7,7 @@ use dray_proto::v1 as wire;
 use dray_proto::v1::config_service_client::ConfigServiceClient;
 use dray_proto::v1::secret_service_client::SecretServiceClient;
 
-use super::{ApiObject, Cells, KindInfo, Object, ObjectKind};
+use super::{ApiObject, Cells, KindInfo, ObjectKind};
 use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::age;
 
@@ -15,17 +15,6 @@ impl ObjectKind {
     /// Maps a secret kind (secret or config) to the corresponding API object kind.
     pub(crate) fn of_secret(kind: SecretKind) -> ObjectKind {
         if kind == SecretKind::Config { ObjectKind::Config } else { ObjectKind::Secret }
-    }
-}
-
-impl Object {
-    /// Returns the keys and users if this API object is a secret or config.
-    pub(crate) fn as_secret(&self) -> Option<&wire::SecretStatus> {
-        match self {
-            Object::Secret(wire::Secret { status, .. })
-            | Object::Config(wire::Config { status, .. }) => status.as_ref(),
-            _ => None,
-        }
     }
 }
 
