@@ -25,7 +25,8 @@ use dray_migration::criu::HookRefusal;
 use dray_migration::dump::CriuLogLevel;
 use dray_migration::restore::TcpRestoreMode;
 use dray_migration::{
-    Criu, DumpSpec, ExcludedMemory, Freezer, PageStore, PostDumpAction, PreparedDump, SealedStore,
+    Criu, DumpSpec, ExcludedMemory, Freezer, PAGE_BYTES, PageStore, PostDumpAction, PreparedDump,
+    Ranges, SealedStore, Span,
 };
 use dray_runtime::{
     Adopted, Bundle, Container, ContainerEvents, ContainerPhase, RestoreHook, RestoreParams,
@@ -111,13 +112,44 @@ fn dump_excluding_memory(
 /// Dumps and kills the container, saving its memory in a page store instead of the images.
 fn dump_with_store(container: &Container, bundle: &Bundle) -> Checkpoint {
     let mut store = PageStore::create(&std::env::temp_dir(), 1 << 30).expect("a store");
+    let checkpoint =
+        dump_excluding_memory(container, bundle, &mut || Ok(take_memory(bundle, &mut store)));
+    checkpoint.memory.set(Some(store.seal().expect("seal")));
+    checkpoint
+}
+
+/// Like [`dump_with_store`], but one page is left to a post-copy that nobody serves, so that the
+/// pager never finishes.
+fn dump_with_missing_page(container: &Container, bundle: &Bundle) -> Checkpoint {
+    let mut store = PageStore::create(&std::env::temp_dir(), 1 << 30).expect("a store");
     let checkpoint = dump_excluding_memory(container, bundle, &mut || {
-        let pids = bundle.cgroup.pids().expect("pids");
-        let inside = |pid| memory::container_pid(pid);
-        Ok(pids.into_iter().map(|pid| (pid, memory::take(pid, inside(pid), &mut store))).collect())
+        let excluded = take_memory(bundle, &mut store);
+        let (pid, page) = middle_of_largest_range(&excluded);
+        store
+            .mark_missing(memory::container_pid(pid), &Ranges::from_iter([page]))
+            .expect("mark the page as missing");
+        Ok(excluded)
     });
     checkpoint.memory.set(Some(store.seal().expect("seal")));
     checkpoint
+}
+
+/// Copies the memory of a frozen container into `store`.
+fn take_memory(bundle: &Bundle, store: &mut PageStore) -> ExcludedMemory {
+    let mut excluded = ExcludedMemory::new();
+    for pid in bundle.cgroup.pids().expect("pids") {
+        excluded.processes.insert(pid, memory::take(pid, memory::container_pid(pid), store));
+    }
+    excluded
+}
+
+/// Returns a page that the restore itself doesn't need, and the host PID of its process.
+fn middle_of_largest_range(excluded: &ExcludedMemory) -> (i32, Span) {
+    let spans =
+        excluded.processes.iter().flat_map(|(pid, ranges)| ranges.iter().map(|span| (*pid, span)));
+    let (pid, largest) = spans.max_by_key(|(_, span)| span.bytes()).expect("memory");
+    let start = largest.start + largest.bytes() / PAGE_BYTES / 2 * PAGE_BYTES;
+    (pid, Span { start, end: start + PAGE_BYTES })
 }
 
 fn copy(from: PathBuf, to: PathBuf) {
@@ -347,7 +379,7 @@ fn log_continues_mid_line() {
     }
 }
 
-/// A script that prints in a loop and holds enough memory to keep the pager busy for a while.
+/// A script that prints in a loop and has most of its memory in one string.
 const LARGE: &str = r#"busybox awk 'BEGIN { s = "x"; while (++i < 28) s = s s;
     while (1) { print length(s); system("sleep 0.02") } }'"#;
 
@@ -356,7 +388,7 @@ fn pager_crash_kills_container_with_reason() {
     let a = Node::new();
     let b = Node::new();
     let (first, container) = start_logging_script(&a, LARGE);
-    let checkpoint = dump_with_store(&container, &first);
+    let checkpoint = dump_with_missing_page(&container, &first);
     let second = b.script("count-0@2", LARGE);
     let (restored, mut events) =
         restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
@@ -384,7 +416,7 @@ fn pager_crash_at_hook_aborts_restore() {
     let a = Node::new();
     let b = Node::new();
     let (first, container) = start_logging_script(&a, LARGE);
-    let checkpoint = dump_with_store(&container, &first);
+    let checkpoint = dump_with_missing_page(&container, &first);
     let second = b.script("count-0@2", LARGE);
     let (restored, mut events) =
         restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
@@ -419,10 +451,7 @@ fn rejects_memory_of_unknown_process() {
     wrong.write(4711, 0x1000, &[1; 4096]).expect("store");
 
     wrong
-        .set_excluded(
-            4711,
-            [dray_migration::Span { start: 0x1000, end: 0x2000 }].into_iter().collect(),
-        )
+        .set_excluded(4711, [Span { start: 0x1000, end: 0x2000 }].into_iter().collect())
         .expect("few");
 
     checkpoint.memory.set(Some(wrong.seal().expect("seal")));
