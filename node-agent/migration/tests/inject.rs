@@ -16,7 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dray_migration::inject::{ChildInjector, InjectError, InjectionSession, inject_syscalls};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use program::{Cgroup, TestProcess, print_line, role};
 use rustix::process::getppid;
@@ -378,6 +378,8 @@ fn rejects_frozen_process() {
 /// The injector's helper child survives it, and restores the tracee's state.
 #[test]
 fn killed_injector_leaves_tracee_intact() {
+    // The tracee inherits the signal mask of whatever has started this test.
+    SigSet::empty().thread_set_mask().expect("unblock all signals");
     let mut program = TestProcess::start("confined");
     // The main thread blocks signals while it spawns the second thread, so wait for that to finish.
     wait_for_unblocked_signals(program.pid());
