@@ -88,15 +88,17 @@ pub fn with_limits(
     (cpu, memory): (&str, &str),
     body: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
-    run(
-        name,
-        size,
-        NodeOptions {
-            flags: &["--node-cpu", cpu, "--node-memory", memory],
-            ..NodeOptions::default()
-        },
-        body,
-    )
+    with_flags(name, size, &["--node-cpu", cpu, "--node-memory", memory], body)
+}
+
+/// Like [`with_cluster`], with more `flags` for the first `clusterctl local up`.
+pub fn with_flags(
+    name: &str,
+    size: ClusterSize,
+    flags: &[&str],
+    body: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
+    run(name, size, NodeOptions { flags, ..NodeOptions::default() }, body)
 }
 
 /// Like [`with_cluster`], but the nodes hand their mounts over, so that files keep their device

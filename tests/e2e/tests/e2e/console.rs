@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{
-    Cluster, ClusterSize, built_binary, repository, with_cluster, with_limits,
+    Cluster, ClusterSize, built_binary, repository, with_cluster, with_flags, with_limits,
 };
 use dray_e2e::manifest::redis;
 
@@ -61,7 +61,12 @@ fn campaign_every_view_in_both_themes_and_on_a_phone() -> Result<()> {
 #[test]
 #[ignore = "takes minutes; run by `make campaigns`"]
 fn campaign_console_with_5000_nodes() -> Result<()> {
-    with_cluster("console-large", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
+    // `local up` chooses this timing for hollow nodes, but only in a new cluster, and the browser
+    // test adds them later. 5,000 heartbeats per second would saturate the scheduler.
+    let timing =
+        ["--timing=heartbeat_ms=5000", "--timing=lease_ms=30000", "--timing=loss_ms=45000"];
+
+    with_flags("console-large", ClusterSize { schedulers: 1, nodes: 1 }, &timing, |cluster| {
         cluster.import("busybox")?;
         run_browser(cluster, "large.spec.ts")
     })
