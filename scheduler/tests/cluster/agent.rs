@@ -1,6 +1,7 @@
 //! A fake node agent that speaks the session protocol but runs no containers.
 
 use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
 
 use dray_client::Channel;
 use dray_model::TaskPhase;
@@ -21,6 +22,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::lab::{TEST_TIMEOUT, TestCluster};
+
+/// Well below half of the test cluster's lease, after which a node is silent and gets no tasks.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fake agent with an open session. Runs no containers.
 pub(crate) struct FakeAgent {
@@ -109,24 +113,27 @@ impl FakeAgent {
         receive(&mut self.incoming).await
     }
 
-    /// Applies incoming diffs until the assignment satisfies `wish`.
+    /// Applies incoming diffs until the assignment satisfies `condition`. Sends heartbeats
+    /// meanwhile, because a silent node would wait for a new task forever.
     pub(crate) async fn until(&mut self, condition: impl Fn(&Assignment) -> bool) {
+        let mut changed_at = Instant::now();
         while !condition(&self.assignment) {
-            if let SchedulerMessage::Diff(diff) = self.next().await.unwrap() {
+            assert!(changed_at.elapsed() < TEST_TIMEOUT, "timed out waiting for an assignment");
+            let Ok(received) = timeout(HEARTBEAT_INTERVAL, self.next()).await else {
+                self.send_heartbeat(0).await;
+                continue;
+            };
+
+            if let SchedulerMessage::Diff(diff) = received.unwrap() {
                 self.assignment.apply(diff).unwrap();
+                changed_at = Instant::now();
             }
         }
     }
 
     /// Sends a heartbeat and waits for its acknowledgement.
     pub(crate) async fn heartbeat(&mut self, sequence: u64) -> Result<(), Status> {
-        let generation = self.assignment.generation;
-        self.send(AgentMessage::Heartbeat(Heartbeat {
-            sequence,
-            generation,
-            is_unanswered: false,
-        }))
-        .await;
+        self.send_heartbeat(sequence).await;
 
         loop {
             match self.next().await? {
@@ -140,6 +147,12 @@ impl FakeAgent {
                 | SchedulerMessage::Histories(_) => {}
             }
         }
+    }
+
+    async fn send_heartbeat(&self, sequence: u64) {
+        let generation = self.assignment.generation;
+        let heartbeat = Heartbeat { sequence, generation, is_unanswered: false };
+        self.send(AgentMessage::Heartbeat(heartbeat)).await;
     }
 
     /// Reports all assigned tasks as running.

@@ -104,7 +104,7 @@ async fn all_schedulers_publish_location_on_commit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn subscription_tracks_address_through_task_lifecycle() {
     let lab = TestCluster::start();
-    let agent = FakeAgent::attach(&lab, "node-1").await;
+    let mut agent = FakeAgent::attach(&lab, "node-1").await;
     let node = agent.welcome.overlay_ip;
     // Addresses are allocated sequentially.
     let task = Ipv4Addr::from(u32::from(node) + 1);
@@ -118,6 +118,7 @@ async fn subscription_tracks_address_through_task_lifecycle() {
 
     let mut workloads = WorkloadServiceClient::new(lab.admin(lab.leader().await));
     workloads.put_workload(workload("redis", 1)).await.unwrap();
+    agent.until(|assignment| assignment.tasks.len() == 1).await;
     follower.until(task, Some(underlay(1))).await;
 
     drop(agent);

@@ -37,8 +37,6 @@ async fn with_source(lab: TestCluster, source: Hello) -> (TestCluster, FakeAgent
     let leader = lab.leader().await;
     WorkloadServiceClient::new(lab.admin(leader)).put_workload(workload("redis", 1)).await.unwrap();
 
-    // A node without a heartbeat for 400 ms gets no tasks.
-    source.heartbeat(0).await.unwrap();
     source.until(|assignment| assignment.tasks.len() == 1).await;
     source.heartbeat(1).await.unwrap();
     source.report_running().await;
