@@ -459,49 +459,49 @@ mod tests {
 
     #[test]
     fn loss_timeout_restarts_at_election() {
-        let mut bench = Fixture::new(2, 50_000);
-        bench.register("node-2", 50_100);
-        bench.heartbeat_between("node-2", 51_000, 60_000);
-        assert!(bench.lost(59_999).is_empty());
-        assert_eq!(bench.lost(60_000), ["node-1"]);
+        let mut fixture = Fixture::new(2, 50_000);
+        fixture.register("node-2", 50_100);
+        fixture.heartbeat_between("node-2", 51_000, 60_000);
+        assert!(fixture.lost(59_999).is_empty());
+        assert_eq!(fixture.lost(60_000), ["node-1"]);
     }
 
     #[test]
     fn no_loss_without_contact_to_half_the_nodes() {
-        let mut bench = Fixture::new(3, 0);
-        bench.register("node-1", 0);
-        bench.heartbeat_between("node-1", 0, 60_000);
-        assert!(bench.lost(60_000).is_empty(), "in contact with one of three nodes");
+        let mut fixture = Fixture::new(3, 0);
+        fixture.register("node-1", 0);
+        fixture.heartbeat_between("node-1", 0, 60_000);
+        assert!(fixture.lost(60_000).is_empty(), "in contact with one of three nodes");
 
         // The contact begins with the first heartbeat.
-        bench.register("node-2", 58_000);
-        bench.heartbeat("node-2", 60_000);
-        bench.heartbeat_between("node-1", 61_000, 68_000);
-        bench.heartbeat_between("node-2", 61_000, 68_000);
+        fixture.register("node-2", 58_000);
+        fixture.heartbeat("node-2", 60_000);
+        fixture.heartbeat_between("node-1", 61_000, 68_000);
+        fixture.heartbeat_between("node-2", 61_000, 68_000);
         assert!(
-            bench.lost(68_000).is_empty(),
+            fixture.lost(68_000).is_empty(),
             "in contact with two nodes, but not for long enough"
         );
-        bench.heartbeat("node-1", 69_000);
-        bench.heartbeat("node-2", 69_000);
+        fixture.heartbeat("node-1", 69_000);
+        fixture.heartbeat("node-2", 69_000);
 
-        assert_eq!(bench.lost(69_000), ["node-3"]);
+        assert_eq!(fixture.lost(69_000), ["node-3"]);
     }
 
     #[test]
     fn deleted_nodes_are_excluded_from_quorum() {
-        let mut bench = Fixture::new(4, 0);
-        bench.register("node-1", 0);
-        bench.heartbeat_between("node-1", 0, 60_000);
-        assert!(bench.lost(60_000).is_empty(), "in contact with one of four nodes");
+        let mut fixture = Fixture::new(4, 0);
+        fixture.register("node-1", 0);
+        fixture.heartbeat_between("node-1", 0, 60_000);
+        assert!(fixture.lost(60_000).is_empty(), "in contact with one of four nodes");
 
         for deleted in ["node-2", "node-3"] {
             let op = Op::DeleteNode { node: deleted.parse().unwrap(), force: true };
-            testing::run(&mut bench.state, op).unwrap();
+            testing::run(&mut fixture.state, op).unwrap();
         }
 
         assert_eq!(
-            bench.lost(60_000),
+            fixture.lost(60_000),
             ["node-2", "node-3", "node-4"],
             "in contact with one of two nodes"
         );
@@ -509,23 +509,23 @@ mod tests {
 
     #[test]
     fn only_witnesses_count() {
-        let mut bench = Fixture::new(2, 0);
+        let mut fixture = Fixture::new(2, 0);
         for number in [3, 4] {
             let name = format!("node-{number}").parse().unwrap();
             let info = Box::new(testing::node_info(number, 1024));
-            testing::run(&mut bench.state, Op::RegisterNode { name, info }).unwrap();
+            testing::run(&mut fixture.state, Op::RegisterNode { name, info }).unwrap();
         }
 
         for node in ["node-3", "node-4"] {
-            bench.register(node, 0);
-            bench.heartbeat_between(node, 1_000, 30_000);
+            fixture.register(node, 0);
+            fixture.heartbeat_between(node, 1_000, 30_000);
         }
 
-        assert!(bench.lost(30_000).is_empty(), "node-1 and node-2 may know only each other");
-        bench.register("node-2", 30_000);
-        bench.heartbeat_between("node-2", 31_000, 60_000);
+        assert!(fixture.lost(30_000).is_empty(), "node-1 and node-2 may know only each other");
+        fixture.register("node-2", 30_000);
+        fixture.heartbeat_between("node-2", 31_000, 60_000);
         assert_eq!(
-            bench.lost(60_000),
+            fixture.lost(60_000),
             ["node-1"],
             "losing a non-witness requires more than half of the witnesses"
         );
@@ -533,26 +533,26 @@ mod tests {
 
     #[test]
     fn lost_session_stays_lost() {
-        let mut bench = Fixture::new(2, 0);
+        let mut fixture = Fixture::new(2, 0);
         let node: NodeName = "node-1".parse().unwrap();
-        let session = bench.state.session(&node).unwrap();
-        bench.register("node-1", 0);
-        bench.register("node-2", 0);
-        bench.heartbeat_between("node-2", 1_000, 20_000);
-        assert_eq!(bench.lost(20_000), ["node-1"]);
-        assert_eq!(bench.heartbeat("node-1", 20_001), HeartbeatAction::Close);
-        assert_eq!(bench.lost(20_002), ["node-1"], "the command is repeated until it is applied");
-        bench.tracker.registered(&node, session + 9, 20_003);
+        let session = fixture.state.session(&node).unwrap();
+        fixture.register("node-1", 0);
+        fixture.register("node-2", 0);
+        fixture.heartbeat_between("node-2", 1_000, 20_000);
+        assert_eq!(fixture.lost(20_000), ["node-1"]);
+        assert_eq!(fixture.heartbeat("node-1", 20_001), HeartbeatAction::Close);
+        assert_eq!(fixture.lost(20_002), ["node-1"], "the command is repeated until it is applied");
+        fixture.tracker.registered(&node, session + 9, 20_003);
         assert_eq!(
-            bench.tracker.heartbeat(&node, session, Heartbeat::default(), 20_004),
+            fixture.tracker.heartbeat(&node, session, Heartbeat::default(), 20_004),
             HeartbeatAction::Close
         );
         assert_eq!(
-            bench.tracker.heartbeat(&node, session + 9, Heartbeat::default(), 20_004),
+            fixture.tracker.heartbeat(&node, session + 9, Heartbeat::default(), 20_004),
             HeartbeatAction::Acknowledge
         );
 
-        assert!(bench.lost(20_005).is_empty(), "only the previous session was lost");
+        assert!(fixture.lost(20_005).is_empty(), "only the previous session was lost");
     }
 
     #[test]

@@ -1,29 +1,29 @@
 //! Golden script tests: commands, and the scheduler's expected decisions.
 //!
-//! A line that starts with `> ` is a command; see [`bench::Bench::run`]. The lines below it, up to
-//! an empty line, are its expected output. `UPDATE_SCRIPTS=1` rewrites the scripts with the actual
+//! A line that starts with `> ` is a command; see [`Harness::run`]. The lines below it, up to an
+//! empty line, are its expected output. `UPDATE_SCRIPTS=1` rewrites the scripts with the actual
 //! output: review the diff as carefully as code.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
-mod bench;
+mod harness;
 mod secrets;
 mod show;
 
-use bench::Bench;
 use dray_model::checkpoint::CHAIN_MAX;
 use dray_scheduler_core::Change;
+use harness::Harness;
 
 /// Runs a script and compares its output with the expected output.
 #[expect(clippy::disallowed_methods, reason = "writes files only when UPDATE_SCRIPTS is set")]
 fn check(name: &str, script: &str) {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let mut actual = String::new();
     for line in script.lines() {
         match line.strip_prefix("> ") {
             Some(command) => {
                 actual += &format!("{line}\n");
-                for printed in bench.run(command) {
+                for printed in harness.run(command) {
                     actual += &format!("{printed}\n");
                 }
             }
@@ -70,7 +70,7 @@ scripts!(
     capacity,
     autoscaling,
     consolidating,
-    several,
+    multi_container,
     secrets,
     network,
     placing,
@@ -81,7 +81,7 @@ scripts!(
     scaling,
     migrating,
     queue,
-    resting,
+    postcopy_target_loss,
     groups,
     converging,
     fitness,
@@ -141,8 +141,8 @@ scripts!(
 );
 
 /// Creates a one-node cluster running a workload that has a checkpoint policy.
-fn with_checkpoint_policy(workload: &str) -> Bench {
-    let mut bench = Bench::new();
+fn with_checkpoint_policy(workload: &str) -> Harness {
+    let mut harness = Harness::new();
     for command in [
         "node node-1",
         "import node-1 redis:7 sha256:i",
@@ -151,15 +151,15 @@ fn with_checkpoint_policy(workload: &str) -> Bench {
         "run node-1",
         "wait 60",
     ] {
-        bench.run(command);
+        harness.run(command);
     }
 
-    bench
+    harness
 }
 
 /// Returns the name of the checkpoint in progress.
-fn checkpoint_in_progress(bench: &mut Bench) -> String {
-    let all = bench.run("checkpoints");
+fn checkpoint_in_progress(harness: &mut Harness) -> String {
+    let all = harness.run("checkpoints");
     let line = all
         .iter()
         .find(|line| line.contains(" Taking "))
@@ -169,29 +169,32 @@ fn checkpoint_in_progress(bench: &mut Bench) -> String {
 
 #[test]
 fn checkpoint_chain_length_is_limited() {
-    let mut bench = with_checkpoint_policy("apply redis every=60s keep=100");
+    let mut harness = with_checkpoint_policy("apply redis every=60s keep=100");
     let mut last = String::new();
     for nth in 0..CHAIN_MAX {
         let base = if nth == 0 { String::new() } else { format!(" on top of {last}") };
         assert_eq!(
-            bench.run("step"),
+            harness.run("step"),
             [format!("checkpoint redis-0{base} (due by the workload's checkpoint policy)")]
         );
-        last = checkpoint_in_progress(&mut bench);
-        bench.run(&format!("taken node-1 {last} sha256:{nth}"));
-        bench.run("wait 60");
+        last = checkpoint_in_progress(&mut harness);
+        harness.run(&format!("taken node-1 {last} sha256:{nth}"));
+        harness.run("wait 60");
     }
 
-    let refused = bench.run(&format!("checkpoint redis-0 mine base={last}"));
+    let refused = harness.run(&format!("checkpoint redis-0 mine base={last}"));
     assert!(refused[0].contains("is at the maximum chain length"), "{refused:?}");
-    assert_eq!(bench.run("plan"), ["checkpoint redis-0 (due by the workload's checkpoint policy)"]);
+    assert_eq!(
+        harness.run("plan"),
+        ["checkpoint redis-0 (due by the workload's checkpoint policy)"]
+    );
 }
 
 #[test]
 fn etags_change_with_requests_but_not_with_status() {
-    let mut bench = with_checkpoint_policy("apply redis volume=/data loss=wait");
+    let mut harness = with_checkpoint_policy("apply redis volume=/data loss=wait");
     for command in ["node node-2", "checkpoint redis-0 mine"] {
-        bench.run(command);
+        harness.run(command);
     }
 
     let task = Change::Task("redis-0".parse().unwrap());
@@ -214,45 +217,45 @@ fn etags_change_with_requests_but_not_with_status() {
         ("cordon node-1", vec![&node]),
         ("lose node-1", vec![]),
     ] {
-        let before = bench.state().clone();
-        let output = bench.run(command);
+        let before = harness.state().clone();
+        let output = harness.run(command);
         assert!(output.iter().all(|line| !line.starts_with("refused")), "{command}: {output:?}");
 
-        let after = bench.state();
+        let after = harness.state();
         let changed = objects.into_iter().filter(|one| before.etag(one) != after.etag(one));
         assert_eq!(changed.collect::<Vec<_>>(), expected, "{command}");
     }
 
-    assert!(objects.iter().all(|one| bench.state().etag(one).is_some()));
+    assert!(objects.iter().all(|one| harness.state().etag(one).is_some()));
 }
 
 #[test]
 fn failed_checkpoints_count_as_attempts() {
     const TASKS: usize = 30;
 
-    let mut bench = with_checkpoint_policy(&format!("apply redis replicas={TASKS} every=60s"));
+    let mut harness = with_checkpoint_policy(&format!("apply redis replicas={TASKS} every=60s"));
     for nth in 0..TASKS {
-        assert_eq!(bench.run("step").len(), 1, "after {nth}");
-        let name = checkpoint_in_progress(&mut bench);
-        bench.run(&format!("failed node-1 {name} no room"));
+        assert_eq!(harness.run("step").len(), 1, "after {nth}");
+        let name = checkpoint_in_progress(&mut harness);
+        harness.run(&format!("failed node-1 {name} no room"));
     }
 
-    assert_eq!(bench.run("plan"), [""; 0]);
+    assert_eq!(harness.run("plan"), [""; 0]);
 }
 
 /// Runs commands whose output doesn't matter, as long as none is refused.
-fn run_all(bench: &mut Bench, commands: &[&str]) {
+fn run_all(harness: &mut Harness, commands: &[&str]) {
     for command in commands {
-        let output = bench.run(command);
+        let output = harness.run(command);
         assert!(output.iter().all(|line| !line.contains("refused")), "{command}: {output:?}");
     }
 }
 
 #[test]
 fn unrestorable_task_does_not_hide_its_pending_sibling() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     run_all(
-        &mut bench,
+        &mut harness,
         &[
             "node node-1 tracking=wp",
             "import node-1 redis:7 sha256:i",
@@ -274,14 +277,14 @@ fn unrestorable_task_does_not_hide_its_pending_sibling() {
         ],
     );
 
-    assert_eq!(bench.run("round"), ["preempt low-0 on node-1 for web-1"]);
+    assert_eq!(harness.run("round"), ["preempt low-0 on node-1 for web-1"]);
 }
 
 #[test]
 fn why_names_the_memory_shortage_that_a_migration_would_cause() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     run_all(
-        &mut bench,
+        &mut harness,
         &[
             "node node-1 tracking=wp",
             "import node-1 redis:7 sha256:i",
@@ -301,16 +304,16 @@ fn why_names_the_memory_shortage_that_a_migration_would_cause() {
         ],
     );
 
-    let why = bench.run("why a-0").join("\n");
+    let why = harness.run("why a-0").join("\n");
     let expected = "Stays: node-2 has capacity, but migrating there would leave it short of memory";
     assert!(why.contains(expected), "{why}");
 }
 
 #[test]
 fn drain_counts_the_files_of_a_task_whose_volume_was_sent_as_a_delta() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     run_all(
-        &mut bench,
+        &mut harness,
         &[
             "node node-1 tracking=wp",
             "import node-1 redis:7 sha256:i",
@@ -330,15 +333,15 @@ fn drain_counts_the_files_of_a_task_whose_volume_was_sent_as_a_delta() {
         ],
     );
 
-    let plan = bench.run("drain node-2").join("\n");
+    let plan = harness.run("drain node-2").join("\n");
     assert!(plan.contains(&format!("bytes: {},", 510_u64 << 30)), "{plan}");
 }
 
 #[test]
 fn refused_expansion_names_the_growth_of_all_volumes_on_the_node() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     run_all(
-        &mut bench,
+        &mut harness,
         &[
             "node node-1 disk=30Gi",
             "import node-1 redis:7 sha256:i",
@@ -347,7 +350,7 @@ fn refused_expansion_names_the_growth_of_all_volumes_on_the_node() {
         ],
     );
 
-    let refusal = bench.run("apply db volume=/data size=16Gi replicas=2").join("\n");
+    let refusal = harness.run("apply db volume=/data size=16Gi replicas=2").join("\n");
     let expected =
         "needs 6Gi more (12Gi with the workload's other volumes), but node-1 has only 10Gi free";
     assert!(refusal.contains(expected), "{refusal}");
@@ -355,9 +358,9 @@ fn refused_expansion_names_the_growth_of_all_volumes_on_the_node() {
 
 #[test]
 fn task_in_backoff_does_not_take_the_try_of_another_node() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     run_all(
-        &mut bench,
+        &mut harness,
         &[
             "node node-1 tracking=wp",
             "import node-1 redis:7 sha256:i",
@@ -375,14 +378,14 @@ fn task_in_backoff_does_not_take_the_try_of_another_node() {
             "measure 7200",
         ],
     );
-    let planned = bench.run("round").join("\n");
+    let planned = harness.run("round").join("\n");
     assert!(planned.starts_with("migrate web-0 to node-4"), "{planned}");
 
     // The two fuller nodes take two of the three tries.
     run_all(
-        &mut bench,
+        &mut harness,
         &["reserve m-1", "abort m-1 no image", "report node-3 web-2 Running blocker=none"],
     );
-    let planned = bench.run("round").join("\n");
+    let planned = harness.run("round").join("\n");
     assert!(planned.starts_with("migrate web-2 to node-4"), "{planned}");
 }

@@ -5,7 +5,7 @@ use dray_model::secret::{OnChange, SealedValue, SecretFile, SecretKind, SecretRe
 use dray_scheduler_core::command::SecretWrite;
 use dray_scheduler_core::{Op, State};
 
-use crate::bench::ScriptArgs;
+use crate::harness::ScriptArgs;
 
 pub(crate) fn source(reference: &str) -> SecretRef {
     SecretRef::new(SecretKind::Secret, reference)

@@ -9,10 +9,10 @@ use dray_scheduler_core::maintenance::{
     AgentAnswer, MaintenanceAction, Observation, decide, order, question,
 };
 
-use super::{Bench, ScriptArgs};
+use super::{Harness, ScriptArgs};
 use crate::show;
 
-impl Bench {
+impl Harness {
     /// ```text
     /// maintain start [upgrade=yes cut=yes], maintain pause|resume|cancel
     /// tick [done|busy|failed]     the leader decides once, with this answer from the agent, and the state is printed

@@ -11,7 +11,7 @@ use dray_scheduler_core::balance::{
 };
 use dray_scheduler_core::load::Metrics;
 
-use super::{Bench, ScriptArgs, name};
+use super::{Harness, ScriptArgs, name};
 use crate::show;
 
 /// Simulated task usage, and the leader's metrics and balancer state.
@@ -22,7 +22,7 @@ pub(super) struct SimulatedLoad {
     balancer: Option<Balancer>,
 }
 
-impl Bench {
+impl Harness {
     /// Runs one balancer-related script command.
     ///
     /// ```text

@@ -35,7 +35,7 @@ use serde_json::Value;
 
 use crate::{secrets, show};
 
-pub(crate) struct Bench {
+pub(crate) struct Harness {
     state: State,
     now_ms: u64,
     nodes: u8,
@@ -80,12 +80,12 @@ impl<'a> ScriptArgs<'a> {
     }
 }
 
-impl Bench {
-    pub(crate) fn new() -> Bench {
+impl Harness {
+    pub(crate) fn new() -> Harness {
         let mut state = State::new("10.88.0.0/16".parse().unwrap());
         // The log indexes and timestamps in the scripts count from here.
         apply_noop(&mut state, 3);
-        Bench {
+        Harness {
             state,
             now_ms: 1_000_003,
             nodes: 0,
@@ -113,9 +113,9 @@ impl Bench {
     /// cordon|uncordon|drain|lose NAME    [session=] [drain NAME within=SECONDS shutdown=yes]
     /// off NODE, expire NODE MILLISECONDS  declares a node off; its leases of up to that length expire [apply NAME lease=]
     /// faults NODE PROBE...               reports the probes that fail
-    /// maintain, tick: see `Bench::maintenance`
+    /// maintain, tick: see `Harness::maintenance`
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
-    /// rebalance, balancer, taint, use, measure, round, finish, why: see `Bench::balancing`
+    /// rebalance, balancer, taint, use, measure, round, finish, why: see `Harness::balancing`
     /// label NODE [set=k:v remove=KEY], enter TASK, hush NODE; any user command accepts by=USER
     /// reserve MIGRATION [link=]          admits a queued migration, as the leader would
     /// report NODE TASK PHASE [WHY]       at the task's current epoch, or epoch=N; ready=no: not ready
