@@ -27,10 +27,9 @@ impl GuestCounter {
     /// Starts the client and waits for its first reply.
     pub fn start(guest: Guest, address: SocketAddr) -> Result<GuestCounter> {
         let script = format!(
-            "rm -f {STOP_FILE} {STATS_FILE} {STARTED_FILE}\n\
-             systemd-run -q --collect --unit=counter \
-             {MOUNT}/bin/dray-vm count {address} --stop {STOP_FILE} --tally {STATS_FILE}\n\
-             until [ -e {STARTED_FILE} ]; do systemctl is-active -q counter || exit 1; sleep 0.2; done"
+            "mount={MOUNT} address={address} stop={STOP_FILE} stats={STATS_FILE} \
+             started={STARTED_FILE}\n{}",
+            include_str!("counter/start.sh")
         );
         guest
             .run(&script, Duration::from_secs(120))

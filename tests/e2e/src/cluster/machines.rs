@@ -7,12 +7,10 @@ use anyhow::{Result, ensure};
 use super::Cluster;
 
 /// Fails unless the ext4 in `data` is a test's own.
-const CHECK_OWN: &str = r#"
-    losetup --noheadings --output BACK-FILE "$(findmnt --noheadings --output SOURCE --mountpoint data)" | grep -qx "$PWD/disk""#;
+const CHECK_OWN: &str = include_str!("machines/check_own.sh");
 
 /// Stops the ext4 in `data` without flushing its journal (`EXT4_IOC_SHUTDOWN`).
-const SHUT_DOWN: &str = r#"
-    python3 -c 'import fcntl, os; fcntl.ioctl(os.open("data", 0), 0x8004587d, bytes([2, 0, 0, 0]))'"#;
+const SHUT_DOWN: &str = include_str!("machines/shut_down.sh");
 
 /// The loop device is detached with its last mount.
 const MOUNT: &str = include_str!("machines/mount.sh");
@@ -25,7 +23,7 @@ impl Cluster {
 
     /// Takes all free space of a node's disk, until [`Self::free_disk`].
     pub fn fill_disk(&self, node: &str) -> Result<()> {
-        self.in_member_dir(node, &format!("{CHECK_OWN}; ! fallocate --length 8G data/filler"))
+        self.in_member_dir(node, &format!("{CHECK_OWN}\n! fallocate --length 8G data/filler"))
     }
 
     /// Undoes [`Self::fill_disk`].

@@ -23,9 +23,8 @@ fn standard_clients_and_examples_work() -> Result<()> {
         only_probes_need_no_certificate(&shell)?;
         bad_input_is_refused(&shell)?;
 
-        let kinds = "import dray; c = dray.connect(); print(list(c.list('BackupSchedule')), \
-                     c.get('namespace', 'default'))";
-        shell.expect(&format!("python -c \"{kinds}\""), &["[] metadata"])?;
+        let kinds = concat!("python - <<'END'\n", include_str!("api/kinds.py"), "END");
+        shell.expect(kinds, &["[] metadata"])?;
         python_takes_plurals_strings_and_dictionaries(cluster, &shell)?;
         std::thread::scope(|scope| {
             let examples = [

@@ -18,11 +18,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const ROOTFS_SCRIPT: &str = include_str!("image_compatibility/rootfs.sh");
 
 /// A server that starts as root and switches user without an exec, as memcached does.
+const SERVER_SCRIPT: &str = include_str!("image_compatibility/server.sh");
+
+/// The fields of the server's container, except for its script.
 const SERVER: &str = r#"
-    workingDir: /srv/app, command: [sh, -c], args: ["mv /opt/old /new &&
-        dd if=/dev/urandom of=/dev/shm/file bs=1M count=1 &&
-        su app -c 'for dir in /home/app /run/app /run/app/data/cache; do echo mine >$dir/file; done' &&
-        pwd >index.html && exec httpd -f -u 1000680000:1000680000 7</.dray-generation"],
+    workingDir: /srv/app, command: [sh, -c],
     ulimits: {nofile: 2000}, shmSize: 96Mi, securityContext: {capabilities: {add: [NET_RAW]}},
     tmpfs: [{mountPath: /var/run/app/data/cache}, {mountPath: /var/run/app, size: 1Mi}],
     volumes: [{name: data, mountPath: /var/run/app/data, size: 32Mi}]"#;
@@ -42,9 +42,11 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
         check_rejected_containers(cluster)?;
         check_zombies_migrate(cluster)?;
 
-        for (name, container, check) in
-            [("server", SERVER, check_server as TaskCheck), ("locked", LOCKED, check_locked)]
-        {
+        let server = format!("args: [{}], {SERVER}", serde_json::Value::from(SERVER_SCRIPT));
+        for (name, container, check) in [
+            ("server", server.as_str(), check_server as TaskCheck),
+            ("locked", LOCKED, check_locked),
+        ] {
             let task = format!("{name}-0");
             cluster.apply(&manifest(name, container))?;
             let home = cluster.wait_running(&task)?.node;

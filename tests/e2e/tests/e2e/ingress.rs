@@ -143,9 +143,7 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
 /// Runs the port forwarder of a local cluster on the client machine, to leave the host's ports
 /// alone.
 fn check_localhost(cluster: &Cluster) -> Result<()> {
-    let script = "import subprocess, sys; p = subprocess.Popen(['setpriv', '--pdeathsig', 'KILL', \
-                  *sys.argv[1:]], stderr=subprocess.DEVNULL); print('ready'); sys.stdin.read(); \
-                  p.kill(); p.wait()";
+    let script = include_str!("ingress/background.py");
     let [clusterctl, dir] =
         [&built_binary("clusterctl")?, cluster.dir()].map(|path| path.display().to_string());
     let _forwarder =

@@ -14,15 +14,12 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns a workload whose task has `mebibytes` of memory, and logs one line when it starts.
 fn workload(name: &str, mebibytes: u32, fields: &str) -> String {
-    let script = format!(
-        "import os, time; held = os.urandom({mebibytes} << 20); print('started', flush=True); \
-         time.sleep(3600)"
-    );
+    let script = serde_json::Value::from(include_str!("maintenance/hold_memory.py"));
 
     format!(
         "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, \
          update: {{minReady: 0s}}, template: {{terminationGracePeriod: 0s, containers: [{{image: \
-         'python:3.11', command: [/usr/bin/python3, -c, \"{script}\"]}}]}}}}}}"
+         'python:3.11', command: [/usr/bin/python3, -c, {script}, '{mebibytes}']}}]}}}}}}"
     )
 }
 

@@ -270,10 +270,7 @@ fn other_node(cluster: &Cluster, task: &str, avoid: &str) -> Result<String> {
 fn chrooted_task_migrates_and_stays_chrooted() -> Result<()> {
     with_criu("changed-root", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
-        let script = "mkdir -p /jail/dev /jail/proc/1 && mkfifo /jail/proc/1/cgroup && cp \
-                      /bin/busybox /jail && ln -s /etc /jail/dev/shm && echo own >/dev/shm/own && \
-                      exec chroot /jail /busybox sh -c 'while /busybox sleep 0.1; do echo /*; \
-                      done'";
+        let script = include_str!("preserved_state/chroot.sh");
         cluster.apply(&shell("jailed", 1, script))?;
 
         let logs = || cluster.ctl(&["logs", "jailed-0"]);

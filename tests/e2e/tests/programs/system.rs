@@ -14,16 +14,10 @@ const DEBIAN: AppSpec<'_> = AppSpec {
 
 /// Prints what must stay the same: the state of the system, systemd's warnings, and each service's
 /// process, cgroup and invocation.
-const STATE: &str = "systemctl is-system-running --wait; systemctl --failed --no-legend; \
-                     journalctl --quiet --priority warning _PID=1; for unit in ssh cron \
-                     systemd-journald dbus; do systemctl show $unit -p \
-                     ActiveState,MainPID,InvocationID; grep 0:: /proc/$(systemctl show $unit -P \
-                     MainPID)/cgroup; done";
+const STATE: &str = include_str!("system/state.sh");
 
 /// Runs a transient unit for each number that it reads, and then counts their lines in the journal.
-const UNITS: &str = "while read number; do systemd-run --quiet --wait --unit job-$number logger \
-                     -t job $number || exit; done; journalctl --sync; echo $(journalctl -t job -o \
-                     cat | sort -u | wc -l) lines";
+const UNITS: &str = include_str!("system/units.sh");
 
 #[test]
 fn debian_with_systemd() -> Result<()> {

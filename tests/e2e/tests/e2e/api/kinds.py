@@ -1,0 +1,3 @@
+import dray
+cluster = dray.connect()
+print(list(cluster.list("BackupSchedule")), cluster.get("namespace", "default"))
