@@ -147,7 +147,7 @@ pub(crate) enum Command {
     Cp(cp::Args),
     /// Show the resource usage of nodes, tasks or containers
     Top(top::Args),
-    /// List tasks, or a task's processes or changed files
+    /// List a task's processes or changed files
     Task(task::Args),
     /// Send a signal to the main process of one or more tasks
     Kill(kill::Args),
@@ -280,7 +280,7 @@ async fn dispatch(
         Command::Cp(args) => cp::run(&args, &client()?, namespace, out).await,
         Command::Top(args) => top::run(&args, &client()?, namespace, out).await,
         Command::Kill(args) => kill::run(&args, &client()?, out).await,
-        Command::Task(args) => task::run(&args, &client()?, namespace, out).await,
+        Command::Task(args) => task::run(&args, &client()?, out).await,
         Command::Wait(args) => wait::run(&args, &client()?, out).await,
         Command::Pause(args) => pause::pause(&args, &client()?, out).await,
         Command::Unpause(args) => pause::unpause(&args, &client()?, out).await,
@@ -388,7 +388,7 @@ mod tests {
         "task processes box-0 -c side",
         "top containers web box-0 -w",
         "wait box-0 --for ready --timeout 1m",
-        "checkpoint list -w --no-headers -l app=redis",
+        "get checkpoints -w --no-headers -l app=redis",
         "exec -it redis-0 -- sh -c ls",
         "port-forward shop 8080:80 9090",
         "port-forward task/shop-0 80 --address 0.0.0.0",
@@ -425,10 +425,9 @@ mod tests {
         "checkpoint create redis-0",
         "checkpoint create task/redis-0 --name before --leave-running --base redis-0-7 --no-wait \
          -o json",
-        "checkpoint list -o wide",
         "checkpoint restore before",
         "checkpoint restore checkpoint/before --as redis-copy",
-        "checkpoint delete before after",
+        "delete checkpoint before after",
         "checkpoint export before -o b.ckpt",
         "checkpoint import b.ckpt --name before",
         "get cp -w",
@@ -445,7 +444,6 @@ mod tests {
         "set image deployment web app=web:2 side=side:1 --no-wait",
         "node ls",
         "volume ls -A",
-        "task list -w",
         "scheduler list -o json",
         "delete -l app=shop",
         "config create app --from-env-file .env",

@@ -135,7 +135,7 @@ async fn show_kinds(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lists all objects of a kind, for `list` subcommands such as `checkpoint list`.
+/// Lists all objects of a kind, for `list` subcommands such as `volume list`.
 pub(crate) async fn list(
     kind: ObjectKind,
     args: &ListOptions,

@@ -5,6 +5,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
 
 use super::Cli;
+use crate::object::ObjectKind;
 
 /// The last line of every `-h`, which replaces the examples.
 const SEE_LONG_HELP: &str = "Use --help for examples and the connection flags.";
@@ -144,7 +145,7 @@ pub(super) fn with_hint(mut error: clap::Error, path: &str) -> clap::Error {
         ErrorKind::InvalidSubcommand => {
             let word = typed_word(ContextKind::InvalidSubcommand);
             let equivalent = lookup(EQUIVALENTS, &word).map(|commands| format!("use {commands}"));
-            command_hint(path, &word).or(equivalent)
+            command_hint(path, &word).or(generic_command_hint(path, &word)).or(equivalent)
         }
         ErrorKind::UnknownArgument => {
             let word = typed_word(ContextKind::InvalidArg);
@@ -167,6 +168,18 @@ fn command_hint(path: &str, typed: &str) -> Option<String> {
     let (.., hint) =
         COMMAND_HINTS.iter().find(|(command, word, _)| *command == path && is_typed(word))?;
     Some((*hint).to_owned())
+}
+
+/// Points from `KIND list` to `get`, and from `KIND delete` to `delete`.
+fn generic_command_hint(path: &str, typed: &str) -> Option<String> {
+    let kind: ObjectKind = path.parse().ok()?;
+    match typed {
+        "list" | "ls" => Some(format!("use `clusterctl get {}`", kind.plural())),
+        "delete" | "rm" if kind.info().delete.is_some() => {
+            Some(format!("use `clusterctl delete {} NAME`", kind.singular()))
+        }
+        _ => None,
+    }
 }
 
 fn lookup(table: &[(&str, &str)], typed: &str) -> Option<String> {
@@ -232,6 +245,11 @@ mod tests {
             ("diff web-0", "task changes"),
             ("debug web-0", "exec -it"),
             ("rollout restart web", "clusterctl restart"),
+            ("task ls", "get tasks"),
+            ("ns list", "get namespaces"),
+            ("checkpoint rm before", "delete checkpoint NAME"),
+            ("user delete alice", "delete user NAME"),
+            ("volume rm db-0/data", "delete volume NAME"),
         ] {
             let error = Cli::parse_line(line).unwrap_err().to_string();
             assert!(error.contains(expected), "{line}: {error}");

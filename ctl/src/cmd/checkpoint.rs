@@ -1,4 +1,4 @@
-//! `checkpoint`: creates, restores and manages checkpoints of tasks.
+//! `checkpoint`: creates, restores, exports and imports checkpoints of tasks.
 
 mod create;
 mod file;
@@ -14,30 +14,28 @@ use dray_proto::v1::RestoreCheckpointRequest;
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 
 use super::style;
-use crate::deletion::{self, DeleteOptions};
 use crate::error::UsageError;
-use crate::listing;
-use crate::object::{Object, ObjectKind, ObjectSelection, bare_name};
+use crate::object::{Object, ObjectKind, bare_name};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, wait_until_restored, with_timeout};
 
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl checkpoint create redis-0 --name before
+  clusterctl get checkpoints
+  clusterctl checkpoint restore before
+  clusterctl delete checkpoint before
+
+If other checkpoints are based on a deleted one, its file is kept until they are all deleted.
+Deleting a checkpoint that is in progress cancels it.";
+
 #[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Command,
 }
-
-const LIST_EXAMPLES: &str = "\
-Examples:
-  # List all checkpoints
-  clusterctl checkpoint list
-
-  # Filter by label and show more columns
-  clusterctl checkpoint list -l app=redis -o wide
-
-  # Watch for changes
-  clusterctl checkpoint list -w";
 
 const RESTORE_EXAMPLES: &str = "\
 Examples:
@@ -53,14 +51,6 @@ Examples:
 Without --as, the task is stopped if it is running, then restored with the checkpoint's memory,
 files and volumes. It keeps its IP address. With --as, the original task is unaffected, and the new
 task gets its own IP address. Connections that were open in the checkpoint are closed.";
-
-const DELETE_EXAMPLES: &str = "\
-Examples:
-  clusterctl checkpoint delete redis-0-57
-  clusterctl checkpoint delete before after
-
-If other checkpoints are based on a deleted one, its file is kept until they are all deleted.
-Deleting a checkpoint that is in progress cancels it.";
 
 const EXPORT_EXAMPLES: &str = "\
 Examples:
@@ -82,9 +72,6 @@ CRIU restores the processes with root privileges.";
 enum Command {
     /// Create a checkpoint from a running task
     Create(create::Args),
-    /// List checkpoints
-    #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
-    List(listing::ListOptions),
     /// Restore a task from a checkpoint, or start a new workload from one
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore {
@@ -101,16 +88,6 @@ enum Command {
         allow_file_renumbering: bool,
         #[command(flatten)]
         wait: WaitFlags,
-        /// Validate the request without making changes
-        #[arg(long)]
-        dry_run: bool,
-    },
-    /// Delete checkpoints
-    #[command(after_help = DELETE_EXAMPLES, visible_alias = "rm")]
-    Delete {
-        /// Checkpoint names
-        #[arg(required = true, value_name = "CHECKPOINT")]
-        names: Vec<String>,
         /// Validate the request without making changes
         #[arg(long)]
         dry_run: bool,
@@ -149,9 +126,6 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create(args) => create::run(args, client, out).await,
-        Command::List(options) => {
-            listing::list(ObjectKind::Checkpoint, options, client, namespace, out).await
-        }
         Command::Restore { name, as_workload, allow_file_renumbering, wait, dry_run } => {
             // A new workload belongs to the checkpoint's namespace. If `as_workload` is empty, the
             // original task is restored.
@@ -165,12 +139,6 @@ pub(crate) async fn run(
             };
             restore(client, &request, *wait, out).await?;
             Ok(ExitCode::SUCCESS)
-        }
-        Command::Delete { names, dry_run } => {
-            let checkpoints =
-                ObjectSelection { kind: ObjectKind::Checkpoint, names: names.clone() };
-            let options = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
-            Ok(deletion::delete_objects(client, &checkpoints, options, out).await?.exit_code)
         }
         Command::Export { name, output } => {
             file::export(client, name, output.as_deref(), out).await

@@ -11,13 +11,9 @@ use dray_proto::v1::namespace_service_client::NamespaceServiceClient;
 use dray_proto::v1::{Namespace, PutNamespaceRequest};
 
 use crate::connection::parse_namespace;
-use crate::deletion;
 use crate::error::bail_usage;
-use crate::listing;
-use crate::object::{ObjectKind, ObjectSelection};
+use crate::output::Printer;
 use crate::output::text::dry_suffix;
-use crate::output::{Format, Printer, Scope};
-use crate::wait::WaitFlags;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -32,10 +28,10 @@ Examples:
   clusterctl edit namespace shop
 
   # Show what each namespace requests, and its quota
-  clusterctl namespace list
+  clusterctl get namespaces
 
   # Delete a namespace and everything in it
-  clusterctl namespace delete shop
+  clusterctl delete namespace shop
 
 A namespace that has volumes or checkpoints can't be deleted. See docs/namespaces.md.";
 
@@ -54,22 +50,6 @@ enum Command {
     /// Change a namespace's quota. Lowering it stops no task
     #[command(after_help = EXAMPLES)]
     Set(PutArgs),
-    /// List the namespaces with their requests and quotas
-    #[command(visible_alias = "ls", after_help = EXAMPLES)]
-    List {
-        /// Output format
-        #[arg(short, long, default_value = "table")]
-        output: Format,
-    },
-    /// Delete namespaces with their workloads, secrets and configs
-    #[command(visible_alias = "rm", after_help = EXAMPLES)]
-    Delete {
-        /// Namespaces to delete
-        #[arg(required = true, value_name = "NAMESPACE")]
-        names: Vec<String>,
-        #[command(flatten)]
-        wait: WaitFlags,
-    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -97,7 +77,6 @@ pub(crate) async fn run(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let kind = ObjectKind::Namespace;
     match &args.command {
         Command::Create(args @ PutArgs { name, .. }) => {
             ensure!(
@@ -114,14 +93,6 @@ pub(crate) async fn run(
         Command::Set(args) => {
             let current = client.get(&args.name).await?;
             put_with_quota(args, current, "configured", client, out).await?;
-        }
-        Command::List { output } => {
-            listing::print_all(client, kind, Scope::All, *output, out).await?
-        }
-        Command::Delete { names, wait } => {
-            let target = ObjectSelection { kind, names: names.clone() };
-            return deletion::delete_and_wait(client, &target, Default::default(), *wait, out)
-                .await;
         }
     }
 

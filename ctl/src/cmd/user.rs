@@ -10,12 +10,9 @@ use dray_proto::v1::user_service_client::UserServiceClient;
 use dray_proto::v1::{PutUserRequest, User};
 
 use crate::connection::Connection;
-use crate::deletion;
 use crate::error::bail_usage;
-use crate::listing;
-use crate::object::{ObjectKind, ObjectSelection};
+use crate::output::Printer;
 use crate::output::text::dry_suffix;
-use crate::output::{Format, Printer, Scope};
 use crate::token::{TokenFlags, context_of};
 
 const EXAMPLES: &str = "\
@@ -26,11 +23,14 @@ Examples:
   # Alice then runs
   clusterctl context import prod alice.yaml
 
+  # List the users and their roles
+  clusterctl get users
+
   # Replace her roles
   clusterctl user set alice --role operator
 
   # Revoke all her access, which also ends her open calls
-  clusterctl user delete alice
+  clusterctl delete user alice
 
 The roles are metrics, viewer, operator and admin; each includes the ones before it. See
 docs/users.md.";
@@ -58,20 +58,6 @@ enum Command {
     /// Replace a user's roles, or allow or refuse certificates
     #[command(after_help = EXAMPLES)]
     Set(PutArgs),
-    /// List the users
-    #[command(visible_alias = "ls", after_help = EXAMPLES)]
-    List {
-        /// Output format
-        #[arg(short, long, default_value = "table")]
-        output: Format,
-    },
-    /// Delete users with all their tokens
-    #[command(visible_alias = "rm", after_help = EXAMPLES)]
-    Delete {
-        /// Users to delete
-        #[arg(required = true, value_name = "USER")]
-        names: Vec<String>,
-    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -102,7 +88,6 @@ pub(crate) async fn run(
     connection: &Connection,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let kind = ObjectKind::User;
     let client = &connection.client()?;
     match &args.command {
         Command::Add { user, token } => add(user, token, connection, out).await?,
@@ -114,15 +99,6 @@ pub(crate) async fn run(
             // The etag of the fetched user guards against a concurrent change.
             put_user(args, client.get(&args.name).await?, client).await?;
             out.line(format_args!("user/{} configured{}", args.name, dry_suffix(args.dry_run)))?;
-        }
-        Command::List { output } => {
-            listing::print_all(client, kind, Scope::All, *output, out).await?
-        }
-        Command::Delete { names } => {
-            let target = ObjectSelection { kind, names: names.clone() };
-            let outcome =
-                deletion::delete_objects(client, &target, Default::default(), out).await?;
-            return Ok(outcome.exit_code);
         }
     }
 

@@ -94,7 +94,7 @@ pub fn cancel_after_dump(
 /// Takes a checkpoint after which the task keeps running.
 pub fn take_and_delete_checkpoint(cluster: &Cluster, task: &str) -> Result<()> {
     cluster.ctl(&["checkpoint", "create", task, "--name", task, "--leave-running"])?;
-    cluster.ctl(&["checkpoint", "delete", task]).map(drop)
+    cluster.ctl(&["delete", "checkpoint", task]).map(drop)
 }
 
 /// Stops parents first, because one that is in vfork(2) needs its child to run.

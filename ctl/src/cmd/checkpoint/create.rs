@@ -33,7 +33,7 @@ Examples:
 
 Without --leave-running, the task stays stopped until `clusterctl checkpoint restore`. If the
 checkpoint fails, the task keeps running and the exit code is 1. Ctrl-C only stops waiting; to
-cancel the checkpoint, run `clusterctl checkpoint delete`.";
+cancel the checkpoint, run `clusterctl delete checkpoint NAME`.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -118,8 +118,8 @@ async fn follow(
 
     let Some(finished) = unless_interrupted(waiting).await? else {
         out.note(format_args!(
-            "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint \
-             delete {}`",
+            "checkpoint/{name} is still in progress; to cancel it, run `clusterctl delete \
+             checkpoint {}`",
             explicit(&name)
         ));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));

@@ -177,7 +177,7 @@ fn revoked_user_stops_following_logs() -> Result<()> {
         let mut child = follow.env("DRAY_TOKEN", token.trim()).spawn()?;
         let mut lines = BufReader::new(child.stdout.take().context("no stdout")?).lines();
         lines.next().context("no log line")??;
-        cluster.ctl(&["user", "delete", "alice"])?;
+        cluster.ctl(&["delete", "user", "alice"])?;
         lines.for_each(drop);
         let error = String::from_utf8(child.wait_with_output()?.stderr)?;
         ensure!(error.contains("token"), "{error}");

@@ -88,7 +88,7 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
 
         let at_most = read_counts(cluster)?.0;
         ready(cluster, "early")?;
-        let listed = cluster.ctl(&["checkpoint", "list"])?;
+        let listed = cluster.ctl(&["get", "checkpoints"])?;
         ensure!(
             listed.lines().any(|l| l.starts_with("early ") && l.contains(" Ready ")),
             "{listed}"
@@ -126,7 +126,7 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
         let target =
             cluster.node_names().into_iter().find(|node| *node != after.node).context("nodes")?;
         cluster.migrate_and_wait("counter-0", &target)?;
-        cluster.ctl(&["checkpoint", "delete", "early"])?;
+        cluster.ctl(&["delete", "checkpoint", "early"])?;
 
         Ok(())
     })
@@ -241,7 +241,7 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
 
         // A deleted base checkpoint is no longer listed, but the incremental one still needs its
         // data.
-        cluster.ctl(&["checkpoint", "delete", "first"])?;
+        cluster.ctl(&["delete", "checkpoint", "first"])?;
         ensure!(cluster.checkpoint("first").is_err(), "the deleted checkpoint is still listed");
         let file = cluster.dir().join("exported.dray");
         cluster.ctl(&["checkpoint", "export", "second", "-o", &file.to_string_lossy()])?;
@@ -284,7 +284,7 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
         std::fs::remove_file(&file)?;
         ["second", "third"]
             .iter()
-            .try_for_each(|name| cluster.ctl(&["checkpoint", "delete", name]).map(drop))
+            .try_for_each(|name| cluster.ctl(&["delete", "checkpoint", name]).map(drop))
     })
 }
 

@@ -417,7 +417,7 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
         ensure!(!cluster.log("node-1")?.contains(&all), "the token was logged");
 
         if short_or_full(false, true) {
-            cluster.ctl(&["user", "delete", "all"])?;
+            cluster.ctl(&["delete", "user", "all"])?;
             wait::until_ok("the revocation", WAIT_TIMEOUT, || refused("node-1", &all, 401))?;
         }
 
