@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! scheduler --assignment--> leader --> node --actions--> lifecycle, --> runtime, image,
-//!           <---reports----        <--      <--events--- send,      <-- network, checkpoint
+//!           <---reports----        <--      <--events--- send,      <-- network, migration
 //!                                                        receive
 //! ```
 //!
