@@ -3,6 +3,10 @@
 //!
 //! An incremental checkpoint can be restored only together with the whole chain of base checkpoints
 //! that it builds on.
+//!
+//! A node deletes a checkpoint file only when the log says so (`ReleaseFiles`), and then doesn't
+//! count as a holder until it reports the file again. An agent reports all its files at the start
+//! of each session, and the log forgets any others.
 
 use std::collections::{BTreeMap, BTreeSet};
 

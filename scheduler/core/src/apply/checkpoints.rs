@@ -2,6 +2,9 @@
 //!
 //! While a checkpoint is in progress, its task keeps its node and fencing epoch. A task stop, node
 //! loss or node reboot fails the checkpoint in the same Raft log entry, and migrations are refused.
+//!
+//! If the task is to stop after the checkpoint, one entry completes the checkpoint and stops the
+//! task.
 
 use std::collections::{BTreeMap, BTreeSet};
 

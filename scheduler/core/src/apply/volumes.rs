@@ -10,6 +10,11 @@
 //! A *slot* is a task's ID, which its volumes keep when the task is replaced. A detached volume's
 //! name ends in a *number*, as in `data.1`. Volumes that belong together get the same number, so
 //! that they can be attached together.
+//!
+//! A node deletes a volume only for a log entry that names it, never because an assignment omits
+//! it. Each copy of a volume has a unique directory name, so a deletion can't hit a later copy. A
+//! task runs only where its volumes are, and a migration's commit also gives the volumes to the
+//! target.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,8 @@
 //! Raft assumes that persisted data is never lost. If it is, raft-rs panics or merges two histories
 //! that use the same terms and indexes. So every message carries a header with its sender's log
 //! position, which is checked before Raft sees the message.
+//!
+//! A scheduler whose log or state contradicts the leader's is quarantined.
 
 use dray_model::{ClusterId, LogPosition};
 use raft::prelude::{Message, MessageType};

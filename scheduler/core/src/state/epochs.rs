@@ -5,6 +5,10 @@
 //! node. It must never be reused, not even for a later task of the same name. Whether a lost node's
 //! task may start elsewhere depends on the policy that *that node* received: under a policy without
 //! a lease, the node never freezes the task and may still be running it.
+//!
+//! A task's owner is a pair of node and epoch. It changes only when an unowned task is placed
+//! (`apply/tasks.rs`) or a migration commits (`apply/migration_progress.rs`), so at most one node
+//! runs the task.
 
 use dray_model::ids::{Epoch, TaskId};
 use dray_model::spec::NodeLossPolicy;

@@ -1,5 +1,9 @@
 //! Tracks which cluster a Raft log belongs to and which entries it has held, to detect a log that
 //! has lost entries.
+//!
+//! Each assignment has a *log position*: the cluster ID, the generation, the leadership that wrote
+//! the entry, and its index. A leader that sees a position missing from its log puts the cluster on
+//! hold (`admission.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,8 @@
 //! Resolves container image references, and tracks which images are still in use.
+//!
+//! A new revision is pinned to the content that its image name refers to at that moment. Tasks,
+//! migrations and checkpoints use that content. A node deletes an image only when told to, once no
+//! manifest, revision or checkpoint needs it.
 
 use std::collections::BTreeSet;
 
