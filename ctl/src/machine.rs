@@ -154,7 +154,7 @@ impl Machine {
     /// Whether the machine's disk has any volume or volume replica.
     pub(crate) async fn has_volumes(&self) -> Result<bool> {
         let dir = quote(&format!("{}/volumes", self.data_dir(Role::Node)))?;
-        let list = format!("[ ! -d {dir} ] || ls {dir} || true");
+        let list = format!("[ ! -d {dir} ] || ls {dir}");
         let outputs = self.shell.run_each(&[list]).await?;
         Ok(outputs.iter().any(|names| !names.is_empty()))
     }
