@@ -80,7 +80,7 @@ use crate::nodes::transfers::ProgressTracker;
 
 /// Maximum size of an API request: the largest manifests, and the fields around them.
 pub const REQUEST_BYTES_MAX: usize = dray_api::manifest::TEXT_BYTES_MAX + SHORT_REQUEST_BYTES_MAX;
-/// Maximum size of a request that carries only an object name.
+/// Maximum size of a request that carries only an object name. Far above the longest name.
 pub const SHORT_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The scheduler's user-facing API server. This one type implements all of its gRPC services.

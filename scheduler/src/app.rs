@@ -40,9 +40,11 @@ use crate::telemetry::raft_logger;
 /// lagging followers can catch up.
 const TRAILING_LOG_ENTRIES: u64 = 2_000;
 /// Interval between checks that all schedulers have the same cluster state, if the state has
-/// changed. Each check takes a Raft snapshot.
+/// changed. Each check takes a Raft snapshot. Balances that cost against how long a divergence goes
+/// unnoticed.
 const COMPARE_INTERVAL_MS: u64 = 60_000;
-/// How long a graceful shutdown waits for a leadership transfer, and then for in-flight RPCs.
+/// How long a graceful shutdown waits for a leadership transfer, and then for in-flight RPCs. Twice
+/// the default election timeout, after which the others would have elected a leader anyway.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
 /// Runs the scheduler until SIGTERM or SIGINT. `raft_runtime` serves only the other schedulers, so

@@ -36,18 +36,22 @@ use crate::raft::host::RaftHandle;
 use crate::raft::peers::Peers;
 use crate::raft::submit::{ATTEMPT_TIMEOUT, Submitter};
 
-/// How long a read or write of the cluster state is retried while no Raft leader serves it.
+/// How long a read or write of the cluster state is retried while no Raft leader serves it. Spans
+/// several elections, but stays below the ten seconds after which a client tries another scheduler.
 const LEADER_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a read is retried once the leader has been missing for longer. Another scheduler may
-/// have one.
+/// have one. Short, so that the client soon asks that one.
 const OUTAGE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a scheduler checks that it is up to date, unless reads do so.
+/// How often a scheduler checks that it is up to date, unless reads do so. A fifth of
+/// [`STALENESS_MAX`], so that one failed check ends no stream.
 pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long streams go on without such a check. Longer than an election.
 pub const STALENESS_MAX: Duration = Duration::from_secs(5);
-/// Timeout for fetching another scheduler's status.
+/// Timeout for fetching another scheduler's status. Half of `clusterctl`'s timeout for the whole
+/// status, so that a dead peer doesn't fail it.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Delay between attempts to reach the Raft leader.
+/// Delay between attempts to reach the Raft leader. Small beside an election, so that it adds
+/// little to a failover.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How long a node whose agent this scheduler rejected stays listed in the scheduler's status. A

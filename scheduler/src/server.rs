@@ -41,7 +41,8 @@ use crate::internal_api::session::SessionService;
 use crate::nodes::session_registry::SessionRegistry;
 use crate::nodes::transfers::ProgressTracker;
 
-/// Size of the TCP listen backlog.
+/// Size of the TCP listen backlog. Linux's default `somaxconn`, which caps it anyway. All nodes
+/// reconnect at once after a failover.
 const LISTEN_BACKLOG: u32 = 4096;
 
 /// The dependencies of the scheduler's gRPC services.

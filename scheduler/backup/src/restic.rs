@@ -21,14 +21,18 @@ use crate::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, Volumes};
 const HOST: &str = "dray";
 /// The exit code of `setpriv` and `choom` if they can't find the program.
 const NOT_FOUND: i32 = 127;
-/// How much of restic's output, and of its error output, is read.
+/// How much of restic's output is read. Leaves 32 bytes for each of [`JSON_VALUES_MAX`] values.
 const OUTPUT_BYTES_MAX: u64 = 64 << 20;
+/// How much of restic's error output is read: far more than any message that a person would read.
 const ERROR_BYTES_MAX: u64 = 1 << 20;
-/// Bounds the memory that a parsed list of snapshots takes.
+/// Bounds the memory that a parsed list of snapshots takes. Allows for tens of thousands of
+/// snapshots.
 const JSON_VALUES_MAX: usize = 2 << 20;
 /// Limits restic's memory, which a repository's key file or index could otherwise
 /// exhaust.
 const MEMORY_LIMIT: &str = "--data=4294967296";
+/// How long an interrupted restic has before it is killed. Generous for removing its lock from a
+/// remote repository.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The variables that restic inherits.
 const INHERITED: [&str; 6] =

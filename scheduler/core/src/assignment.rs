@@ -35,7 +35,8 @@ use crate::state::{MigrationTrigger, State};
 use crate::volume_replication::VolumeGroup;
 
 /// Maximum number of nodes to fetch a container image from that are listed for a node that lacks
-/// it.
+/// it. One more than `IMAGE_COPIES`: further ones would rarely be needed, but enlarge each
+/// assignment.
 const IMAGE_HOLDERS_MAX: usize = 4;
 
 /// Computes a node's assignment: everything that it must run and know. Its `generation` is the

@@ -21,13 +21,15 @@ pub(crate) const RUN_KEY: &str = "run";
 
 const READY: &str = "Ready";
 const RUN_COMPLETED: &str = "RunCompleted";
-/// A failed backup is retried after this time, or after its interval if that is shorter.
+/// A failed backup is retried after this time, or after its interval if that is shorter. A shorter
+/// delay would keep a broken repository in one of the few [`RUNNING_MAX`] slots.
 const RETRY_MS: u64 = 5 * 60_000;
 /// A backup is overdue once it is late by its interval, but by at least a minute and at most an
-/// hour.
+/// hour. With less, a backup that is still running would raise an alarm.
 const GRACE_MS: (u64, u64) = (60_000, 3_600_000);
+/// Maximum number of concurrent backups. Few, because each runs a restic on the leader.
 const RUNNING_MAX: usize = 4;
-/// Leaves room for others while a namespace's repositories hang.
+/// Half of [`RUNNING_MAX`], which leaves slots for others while a namespace's repositories hang.
 const RUNNING_PER_NAMESPACE_MAX: usize = 2;
 
 /// The recurring backup of one task's volumes by one schedule.

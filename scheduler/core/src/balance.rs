@@ -43,6 +43,7 @@ use crate::outcome::BlockedTask;
 use crate::state::State;
 
 /// Maximum number of migrations in one plan, and of concurrent migrations started by the balancer.
+/// More would relieve a large cluster sooner, but on older measurements.
 pub const MIGRATIONS_MAX: u32 = 100;
 
 /// The migrations and preemptions that the load balancer proposes in one planning round.

@@ -50,7 +50,7 @@ use crate::state::State;
 use crate::version::ClusterVersion;
 
 /// The size from which the log is compacted at once, unless the state is larger. The log is also
-/// kept in memory.
+/// kept in memory. A lower limit saves memory, but takes more snapshots.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// One member of the schedulers' Raft group, with its copy of the replicated state.

@@ -28,7 +28,8 @@ use crate::place::{
 use crate::state::State;
 use crate::volume_replication::VolumeGroup;
 
-/// How long a blocker must last to fail a step. Many pass by themselves.
+/// How long a blocker must last to fail a step. Many pass by themselves. Twice the default time
+/// after which a silent node is lost.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the leader has found out beside the replicated state.

@@ -47,7 +47,8 @@ pub(crate) fn undecided(state: &State) -> Vec<Vec<&Migration>> {
     found
 }
 
-/// How long a migration may keep those of other namespaces waiting. Most take less than a second.
+/// How long a migration may keep those of other namespaces waiting. Most take less than a second,
+/// so only unusually slow ones lose their turn.
 const TURN_MS: u64 = 10_000;
 
 /// Migrations that wait for each other, however long they take.
@@ -181,7 +182,7 @@ fn is_copying(state: &State, migration: &Migration) -> bool {
 }
 
 /// Maximum number of attempts by a drain to migrate a task. Each attempt may freeze the task
-/// briefly.
+/// briefly. Three get past a transient failure without freezing a hopeless task over and over.
 const DRAIN_ATTEMPTS_MAX: usize = 3;
 
 /// Returns a refusal if the current drain has used up its attempts to migrate the task.

@@ -21,8 +21,10 @@ use dray_model::spec::Labels;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-/// The longest lifetime of a node's certificate, and so how long a revocation is remembered.
+/// The longest lifetime of a node's certificate, and so how long a revocation is remembered. A
+/// longer one lets nodes stay off for longer, but keeps a stolen certificate useful.
 pub const CERTIFICATE_LIFETIME_MAX_MS: u64 = 30 * 24 * 3_600_000;
+/// Bounds the replicated state. Tokens expire, so few exist at a time.
 pub const JOIN_TOKENS_MAX: usize = 1_000;
 
 /// The join tokens, the nodes' keys, and the number of the cluster key.

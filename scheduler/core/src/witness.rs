@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 pub const WITNESS_COUNT: usize = 15;
 
 /// Maximum number of superseded sets of witness nodes kept for agents that may still use them. No
-/// new set is chosen while this limit is reached.
+/// new set is chosen while this limit is reached. With fewer, a few silent agents would sooner keep
+/// failed witnesses from being replaced.
 const OLD_WITNESS_SETS_MAX: usize = 8;
 
 /// The current set of witness nodes (which an agent queries when it can't reach the Raft leader),

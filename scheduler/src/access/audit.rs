@@ -22,11 +22,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// Number of files that are kept. Counting files instead of comparing dates makes a wrong clock
-/// harmless.
+/// harmless. Balances how far back an incident can be traced against the disk space.
 const DAYS_KEPT: usize = 90;
-/// How much one user may add to a day's file: about 150,000 calls.
+/// How much one user may add to a day's file: about 150,000 calls. Far more than a person makes,
+/// yet one user can't fill the disk.
 const USER_BYTES_PER_DAY: usize = 32 << 20;
-/// Further callers wait for room in the writer's queue.
+/// Capacity of the writer's queue, beyond which callers wait. Only bounds memory.
 const QUEUE_LEN: usize = 1024;
 
 /// A handle to the audit log. Cheap to clone.

@@ -22,11 +22,14 @@ use crate::access::auth::user::{Credential, Identity};
 use crate::access::share::{Share, Turn};
 use crate::cluster::Cluster;
 
-/// Interval at which an open call checks that its user still has access.
+/// Interval at which an open call checks that its user still has access. Balances how long a
+/// revoked user keeps a stream against the cost of many idle streams.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a call stays open on a scheduler that wouldn't hear of a revocation.
+/// How long a call stays open on a scheduler that wouldn't hear of a revocation. Far longer than an
+/// election, so that a failover ends no session.
 const LEADERLESS_MAX: Duration = Duration::from_secs(60);
-/// Maximum size of each text in an audit entry that the caller can choose.
+/// Maximum size of each text in an audit entry that the caller can choose. Fits the longest valid
+/// names, yet keeps one entry a small part of `USER_BYTES_PER_DAY`.
 pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
 /// Maximum number of objects in an audit entry, which must fit into a gRPC message.
 const AUDIT_OBJECTS_MAX: usize = dray_api::manifest::DOCUMENTS_MAX;

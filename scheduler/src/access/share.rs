@@ -14,24 +14,36 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-/// Maximum number of a user's open calls, including streams.
+/// Maximum number of a user's open calls, including streams. Four times the 1,000 watchers of the
+/// API benchmark, which cost about 100 KiB each (docs/measured.md).
 const CALLS_MAX: usize = 4096;
+/// Maximum number of a tenant's open calls. Far below [`CALLS_MAX`], so that many tenants fit into
+/// a scheduler's memory.
 const TENANT_CALLS_MAX: usize = 256;
-/// Maximum number of a tenant's heavy calls: large requests, applies and transfers of files.
+/// Maximum number of a tenant's heavy calls: large requests, applies and transfers of files. Few,
+/// because each may hold megabytes, or a thread on a node.
 const HEAVY_CALLS_MAX: usize = 8;
 /// A tenant gets one part in this many of a CPU. A write costs the other schedulers about as much
-/// again.
+/// again. A larger part speeds up one tenant, but lets fewer of them saturate a scheduler.
 const TIME_DIVISOR: u32 = 10;
-/// How far a tenant may be ahead of that, so that a short burst doesn't wait.
+/// How far a tenant may be ahead of that, so that a short burst doesn't wait. More would let one
+/// tenant's burst delay the others for longer.
 const BURST: Duration = Duration::from_secs(2);
 
-/// What work outside of a turn is charged: for TLS and HTTP, for a write's disk syncs, and for a
-/// node's work. These are estimates.
+/// What a call is charged for TLS and HTTP, which happen outside of a turn. An estimate: the API
+/// benchmark serves a gRPC read about every 160 µs (docs/measured.md).
 pub const CALL_COST: Duration = Duration::from_micros(200);
+/// What a write is charged for its disk syncs. An estimate, near the latency of a lone write
+/// (docs/measured.md).
 pub const WRITE_COST: Duration = Duration::from_millis(2);
+/// What a call to an agent is charged for the node's work. An estimate, between [`CALL_COST`] and
+/// [`WRITE_COST`].
 pub const AGENT_CALL_COST: Duration = Duration::from_millis(1);
+/// What a transfer of files is charged. An estimate, and the highest, because the node starts a
+/// thread or a process.
 pub const FILE_CALL_COST: Duration = Duration::from_millis(20);
-/// What a MiB is charged for being decoded, stored or sent.
+/// What a MiB is charged for being decoded, stored or sent. An estimate, which with
+/// [`TIME_DIVISOR`] gives a tenant 2 MiB per second.
 pub const MIB_COST: Duration = Duration::from_millis(50);
 /// A MiB of JSON took from 90 to 320 ms to transcode and decode, depending on the size of its
 /// objects.

@@ -33,7 +33,8 @@ use super::stream::{ResponseStream, Sender, produce};
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-/// Maximum number of one request's workloads that nodes check at once.
+/// Maximum number of one request's workloads that nodes check at once. More would answer a large
+/// request sooner, but make nodes unpack more images at once.
 const CHECKS_MAX: usize = 8;
 
 /// What a request asks for, besides its documents.

@@ -26,6 +26,7 @@ use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use crate::nodes::usage::{self, UsageDetail, with_metrics};
 
+/// The size of a requested plan, unless the user gives one. Few enough to review before running it.
 const MIGRATIONS_DEFAULT: u32 = 10;
 
 impl BalancerService for Api {

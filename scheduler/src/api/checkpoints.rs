@@ -30,7 +30,8 @@ use super::stream::{ResponseStream, forward_until_error, prefix_errors_with_node
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-/// Maximum size of an imported checkpoint file.
+/// Maximum size of an imported checkpoint file. The same as the agent's limit, which only ends an
+/// endless upload.
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
 impl CheckpointService for Api {

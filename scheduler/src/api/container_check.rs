@@ -23,10 +23,12 @@ use super::Api;
 use super::error::check_violations;
 use crate::access::share::AGENT_CALL_COST;
 
-/// Maximum number of nodes that are asked whether one container can start.
+/// Maximum number of nodes that are asked whether one container can start. As many as are sure to
+/// store its image (`IMAGE_COPIES`).
 const CHECK_NODES_MAX: usize = 3;
 /// How long to wait for one node to check whether a container can start, before also asking the
-/// next node. A node may have to unpack the container image first.
+/// next node. A node may have to unpack the container image first. Short enough that all
+/// [`CHECK_NODES_MAX`] nodes get most of [`CHECK_TIMEOUT`].
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// Overall timeout for checking whether a container can start. It must stay below the ten seconds
 /// after which `clusterctl` tries another scheduler.

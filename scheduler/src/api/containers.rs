@@ -27,9 +27,11 @@ use super::stream::{ResponseStream, forward_until_error, prepend};
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-/// Timeout for fetching container statistics from one node.
+/// Timeout for fetching container statistics from one node. Well below the ten seconds after which
+/// a client tries another scheduler.
 const STATS_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of nodes queried for container statistics concurrently.
+/// Maximum number of nodes queried for container statistics concurrently. Fewer would add up the
+/// timeouts of dead nodes, and more would hold more responses in memory.
 const STATS_NODES_MAX: usize = 256;
 
 impl ContainerService for Api {

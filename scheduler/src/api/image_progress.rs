@@ -14,9 +14,10 @@ use super::Api;
 use crate::cluster::try_call;
 
 /// Maximum number of tasks per list request for which container image download progress is fetched.
+/// Each costs a call to a node.
 const PROGRESS_TASKS_MAX: usize = 64;
 /// Timeout for fetching the progress of a container image download from a node. Bounds the delay
-/// added to listing tasks.
+/// added to listing tasks. Short, because the list is useful without the progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the first container image that a task in phase `Preparing` needs and its node doesn't

@@ -28,11 +28,12 @@ use super::kind::{Field, Kind, View, created, own_changes, reads};
 use super::{Api, WriteOptions, stream};
 use crate::cluster::RpcResult;
 
-/// Maximum number of container image names in one imported image archive.
+/// Maximum number of container image names in one imported image archive. Bounds what a node can
+/// add to the Raft log, and is far above a real archive's number.
 const IMPORTED_NAMES_MAX: usize = 1000;
 
 /// Maximum number of nodes that try to reach a container registry before it is considered
-/// unreachable.
+/// unreachable. Enough to get past a few nodes without a route, but the user waits for each.
 const NODES_TRIED_MAX: usize = 5;
 
 /// A node's name, and a gRPC client for its agent's `NodeImageService`.

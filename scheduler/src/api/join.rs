@@ -21,7 +21,8 @@ use crate::cluster::RpcResult;
 use crate::cluster::trust::Renewer;
 
 /// Maximum number of calls with an unknown token that wait for this scheduler to catch up with the
-/// leader.
+/// leader. Few, because anybody can send them, and a real token is unknown only just after its
+/// creation.
 const CATCH_UPS_MAX: usize = 16;
 
 pub(super) struct Joins {

@@ -30,13 +30,17 @@ use crate::cluster::RpcResult;
 
 /// As in kubectl's `--chunk-size`.
 pub(super) const PAGE_SIZE_DEFAULT: u32 = 500;
+/// Ten times the default. Listing 50,000 tasks is then only a quarter faster (docs/measured.md), so
+/// more would gain little.
 pub(super) const PAGE_SIZE_MAX: u32 = 5000;
 /// A page ends once it has this size, so that it fits the 4 MiB that gRPC clients accept by
 /// default.
 pub(super) const PAGE_BYTES_MAX: usize = 2 << 20;
-/// A tenant can leave the page of each open call unread.
+/// A tenant can leave the page of each open call unread. With `TENANT_CALLS_MAX` calls, that is
+/// 32 MiB.
 const TENANT_PAGE_BYTES_MAX: usize = 128 << 10;
-/// How often an object is rendered again if it can change without a log entry.
+/// How often an object is rendered again if it can change without a log entry. Looks immediate to a
+/// person, and less would cost each watcher more CPU time.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) static NO_LABELS: Labels = Labels::new();

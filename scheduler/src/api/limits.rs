@@ -13,7 +13,8 @@ use super::REQUEST_BYTES_MAX;
 use super::error::invalid;
 use crate::access::caller::Caller;
 
-/// Maximum number of messages inside one request. Each takes up to a kilobyte.
+/// Maximum number of messages inside one request. Each takes up to a kilobyte. So a decoded request
+/// stays within about 50 MB.
 const MESSAGES_MAX: usize = 50_000;
 /// Size of the header that gRPC puts before a message: a flag and the message's length.
 const HEADER_BYTES: usize = 5;

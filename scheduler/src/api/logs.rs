@@ -13,7 +13,8 @@ use super::error::{parse_field, relayed};
 use super::stream::{ResponseStream, Sender, produce};
 use crate::cluster::RpcResult;
 
-/// Delay before looking for a followed log again, after its stream has ended.
+/// Delay before looking for a followed log again, after its stream has ended. Balances the gap that
+/// a user sees against the calls for a task that stays down.
 const REOPEN_DELAY: Duration = Duration::from_millis(200);
 
 /// A node, and the log that it streams.

@@ -23,10 +23,16 @@ use crate::access::auth;
 use crate::cluster::RpcResult;
 use crate::nodes::usage;
 
+/// Generous for a drain, or an update and a reboot, because a step that times out needs an
+/// operator.
 const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_mins(30);
+/// How long a node's external connections get to end. Balances cutting long requests against
+/// waiting for connections that never end.
 const DEFAULT_CONNECTIONS_TIMEOUT: Duration = Duration::from_mins(5);
+/// The command is stored in the replicated state. Fits a short script.
 const COMMAND_BYTES_MAX: usize = 4096;
-/// How many log entries a healthy scheduler may lag behind.
+/// How many log entries a healthy scheduler may lag behind. The same as for promoting a learner
+/// (`PROMOTION_LAG_MAX`).
 const LAG_MAX: u64 = 100;
 
 impl MaintenanceService for Api {

@@ -97,7 +97,8 @@ impl CreateMigrationParams {
 }
 
 /// Maximum number of attempts to choose target nodes for a migration request. Retries are needed
-/// because a chosen node may fill up or become unschedulable before Raft applies the request.
+/// because a chosen node may fill up or become unschedulable before Raft applies the request. That
+/// race is rare, so three suffice.
 const TARGET_SELECTION_ATTEMPTS_MAX: usize = 3;
 
 impl Api {

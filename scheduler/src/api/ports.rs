@@ -14,7 +14,8 @@ use futures::future::join_all;
 use super::Api;
 use crate::cluster::try_call;
 
-/// Timeout for fetching a node's listening ports.
+/// Timeout for fetching a node's listening ports. Well below the ten seconds after which a client
+/// tries another scheduler.
 const LISTENING_PORTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A port that a workload publishes after a change, and didn't before.

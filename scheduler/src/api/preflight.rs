@@ -21,7 +21,7 @@ use super::Api;
 use super::error::{parse_field, parse_optional, refusal_status};
 
 /// Timeout for the preflight check in which the agent on a migration's source node inspects the
-/// task. Thousands of sockets take seconds.
+/// task. Thousands of sockets take seconds. It must stay below `clusterctl`'s `INSPECTION_TIMEOUT`.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A request for the agent on a migration's source node to check whether the task can migrate, and

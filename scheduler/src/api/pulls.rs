@@ -32,7 +32,7 @@ use super::stream::{ResponseStream, Sender};
 use crate::cluster::RpcResult;
 
 /// Maximum number of other nodes to ask for a container image layer before falling back to the
-/// registry.
+/// registry. More would save more downloads, but each dead peer delays the pull.
 const LAYER_PEERS_MAX: usize = 8;
 
 /// A callback that pulls a container image into the cluster, optionally for the tenants of a

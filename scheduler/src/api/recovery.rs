@@ -28,10 +28,13 @@ use crate::access::auth::user::Credential;
 use crate::cluster::state_backup;
 use crate::raft::error::{InitializeError, ReadError};
 
+/// Well within the 4 MiB that gRPC clients accept by default.
 const CHUNK_BYTES: usize = 1 << 20;
-/// How many nodes a restore asks for their certificates.
+/// How many nodes a restore asks for their certificates. Enough that some answer although many are
+/// down, without calling a whole large cluster.
 const NODES_ASKED: usize = 16;
-/// Maximum size of a backup file, which is held in memory.
+/// Maximum size of a backup file, which is held in memory. Twice the limit of a snapshot
+/// (`STATE_MESSAGE_BYTES_MAX`).
 const BACKUP_BYTES_MAX: usize = 1 << 30;
 
 impl Api {

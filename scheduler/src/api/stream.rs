@@ -18,9 +18,11 @@ use crate::cluster::RpcResult;
 /// A boxed gRPC response stream.
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Maximum number of responses that are queued for a slow client.
+/// Maximum number of responses that are queued for a slow client. Two let one be prepared while
+/// another is sent, and more would only take memory.
 const QUEUE_LEN: usize = 2;
-/// How long a client may send nothing. It may be waiting for a slow backup repository.
+/// How long a client may send nothing. It may be waiting for a slow backup repository. The same as
+/// a backup's `IDLE_TIMEOUT`.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The sending half of a response stream.

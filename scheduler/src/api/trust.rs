@@ -21,11 +21,18 @@ use super::{Api, WriteOptions};
 use crate::access::auth::user::Credential;
 use crate::cluster::RpcResult;
 
+/// The default lifetime of a join token: time to set up a machine, yet a leaked token is soon
+/// useless.
 const LIFETIME_DEFAULT_MS: u64 = 3_600_000;
+/// The valid lifetimes of a join token. Up to a year, for tokens that are built into machine
+/// images.
 const LIFETIMES_MS: RangeInclusive<u64> = 1_000..=366 * 24 * 3_600_000;
+/// Each token is stored in the replicated state. Far more labels than a node needs.
 const LABELS_MAX: usize = 64;
-/// How long the start of a rotation waits for this scheduler to save the new key.
+/// How long the start of a rotation waits for this scheduler to save the new key. Generous: it
+/// normally takes one `RENEW_INTERVAL` and a disk sync.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A fraction of `RENEW_INTERVAL`, so that polling adds little to the wait.
 const INSTALL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl TrustService for Api {

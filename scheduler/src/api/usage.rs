@@ -18,7 +18,8 @@ use super::error::{parse_field, refusal_status, relayed, required};
 /// How long a node may take to send a usage history. A judgment: a slower node is omitted, and
 /// doesn't hold up the others.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of a task's latest migrations whose sources are asked.
+/// Number of a task's latest migrations whose sources are asked. More would complete the history of
+/// a task that migrates often, but call more nodes.
 const MIGRATIONS_MAX: usize = 16;
 
 impl Api {

@@ -28,7 +28,10 @@ use crate::access::caller::{Caller, Claim};
 use crate::cluster::RpcResult;
 use crate::raft::error::ReadError;
 
+/// The default lifetime of a user's token. Balances the chore of renewing it against how long a
+/// leaked one works.
 const LIFETIME_DEFAULT_MS: u64 = 90 * 24 * 3_600_000;
+/// Fits a line of text. Each token's description is stored in the replicated state.
 const DESCRIPTION_BYTES_MAX: usize = 256;
 
 impl UserService for Api {

@@ -39,10 +39,13 @@ use crate::cluster::RpcResult;
 const READERS_MAX: usize = 4;
 /// How long listing may take. restic has no cache here, so it fetches a file for each backup.
 const LIST_TIMEOUT: Duration = Duration::from_mins(10);
-/// Maximum size of one message to the node, as in an upload by `clusterctl`.
+/// Maximum size of one message to the node, as in an upload by `clusterctl`. Well within gRPC's
+/// default limit of 4 MiB.
 const CHUNK_BYTES: usize = 256 << 10;
+/// Often enough for a progress display, and rare beside the messages with data.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum length of a list of names in a response. A forged backup may have any number of tags.
+/// Maximum length of a list of names in a response. A forged backup may have any number of tags. A
+/// real one has far fewer.
 const NAMES_MAX: usize = 100;
 
 /// What all calls share about repositories.

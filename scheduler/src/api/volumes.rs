@@ -28,7 +28,8 @@ use super::volume_import::{Import, parse_selection};
 use super::{Api, WriteOptions};
 use crate::cluster::{RpcResult, try_call};
 
-/// Timeout for fetching volume usage from a node while listing volumes.
+/// Timeout for fetching volume usage from a node while listing volumes. Short, because the list is
+/// useful without the usage.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl VolumeService for Api {

@@ -29,7 +29,8 @@ use crate::raft::ring::Compacted;
 /// client. A judgment: larger chunks take fewer turns, but keep other calls waiting for longer.
 const CHUNK_LEN: usize = 256;
 /// A chunk of large objects ends earlier, at this size. This bounds memory, not the size of a
-/// response, which has only one object.
+/// response, which has only one object. The same as a tenant's page (`TENANT_PAGE_BYTES_MAX`),
+/// since a client can leave either unread.
 const CHUNK_BYTES: usize = 128 << 10;
 /// Stands for the hash of an object that the client of a resumed watch got from an earlier one.
 const UNKNOWN_HASH: u64 = 0;

@@ -12,7 +12,8 @@ use super::error::{invalid, refusal_status};
 use crate::access::share::{MIB_COST, WRITE_COST, cost_of_bytes};
 use crate::raft::error::ProposeError;
 
-/// Maximum size of a request ID, which every scheduler remembers.
+/// Maximum size of a request ID, which every scheduler remembers. Fits a UUID or a SHA-256 digest
+/// in hex, with a prefix.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// The state after a write and its reply, or why it was refused.

@@ -19,7 +19,8 @@ use tonic::Status;
 use crate::cluster::Cluster;
 use crate::raft::log::quarantine;
 
-/// Interval between a scheduler's announcements to the other members.
+/// Interval between a scheduler's announcements to the other members. Balances how soon a new
+/// address is known against the traffic of an idle cluster.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The error with which a scheduler exits once the cluster has removed it.

@@ -16,8 +16,11 @@ use tokio::task::spawn_blocking;
 use crate::cluster::Cluster;
 use crate::config::StateBackup;
 
-/// Interval between checks whether a backup is due, and so between retries.
+/// Interval between checks whether a backup is due, and so between retries. A backup is up to this
+/// late, but a failing one isn't repeated in a tight loop.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Timeout for the command that copies a backup elsewhere. Generous: `BACKUP_BYTES_MAX` takes about
+/// this long at 2 MB/s.
 const COPY_TIMEOUT: Duration = Duration::from_mins(10);
 const EXTENSION: &str = ".backup";
 

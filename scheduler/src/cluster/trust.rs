@@ -28,11 +28,14 @@ use crate::cluster::Cluster;
 use crate::cluster::vault::Vault;
 use crate::config::Config;
 
-/// Interval at which a scheduler updates its own key and credentials.
+/// Interval at which a scheduler updates its own key and credentials. A small part of
+/// [`RENEWAL_MS`], which counts on it.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval at which the leader checks whether a rotation can advance.
+/// Interval at which the leader checks whether a rotation can advance. Small beside [`RENEWAL_MS`],
+/// for which a rotation waits anyway.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(1);
-/// Time within which every connected daemon has a certificate from a new CA.
+/// Time within which every connected daemon has a certificate from a new CA. Five default heartbeat
+/// intervals, which leaves a margin for slow nodes.
 const RENEWAL_MS: u64 = 5_000;
 
 /// Keeps one daemon's credentials current.

@@ -23,15 +23,21 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::api::Api;
 use crate::cluster::Cluster;
 
+/// Half of a schedule's shortest valid interval, so that no backup starts much too late.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a running backup's progress is recorded. Each time costs a log entry.
+/// How often a running backup's progress is recorded. Each time costs a log entry. Balances those
+/// entries against how current `get` is.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a node or a repository may make no progress.
+/// How long a node or a repository may make no progress. Generous, because restic retries a failing
+/// repository by itself, and a timeout wastes the whole backup.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
-/// A slower backup fails, because the others to its repository wait for it.
+/// A slower backup fails, because the others to its repository wait for it. About 2 Mbit/s, which
+/// even a slow uplink exceeds.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-/// Timeout for deleting expired backups, which may rewrite much of the repository.
+/// Timeout for deleting expired backups, which may rewrite much of the repository. Only meant to
+/// end a restic that hangs.
 const PRUNE_TIMEOUT: Duration = Duration::from_hours(6);
+/// The error is stored in the replicated state. This fits a few lines.
 const ERROR_BYTES_MAX: usize = 512;
 
 /// What running a backup needs.

@@ -35,8 +35,10 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::Cluster;
 use crate::nodes::agents::AgentChannels;
 
+/// Balances how soon a route takes effect against the CPU usage of an idle leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
-/// The longest time between two looks at the certificates.
+/// The longest time between two looks at the certificates. Balances how soon a renewal or a failure
+/// shows against the calls to the ingress's nodes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Every namespace sees this, and Caddy's own message may quote a key.

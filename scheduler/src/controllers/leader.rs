@@ -41,10 +41,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// be placed until the first nodes have reconnected to the new leader, so this should be noticed
 /// early.
 const POST_ELECTION_PERIOD: Duration = Duration::from_secs(1);
+/// A tenth of [`CHECK_INTERVAL`], which is affordable for the short [`POST_ELECTION_PERIOD`].
 const POST_ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Minimum interval between load balancing rounds. Large clusters use a longer one, so that
-/// balancing takes only a small share of the leader's time.
+/// balancing takes only a small share of the leader's time. Nodes report no more often than this,
+/// so a shorter one would see nothing new.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(2);
 /// The next balancing round starts after this many times the last one's duration, but within five
 /// intervals. Balancing thus takes about one percent of the leader's time.
@@ -59,10 +61,13 @@ const PLAN_STEPS_MAX: usize = 2_000;
 const STEPS_PER_ENTRY: usize = 250;
 
 /// Timeout for fetching the log tails of a plan's failed tasks. The leader loop is blocked
-/// meanwhile.
+/// meanwhile. So it is short, yet far above a round trip within a cluster.
 const LOG_TAIL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of lines and characters kept from the log of a failed task.
+/// Maximum number of lines kept from the log of a failed task. Enough for its last error, and few
+/// because they go into the Raft log.
 const LOG_TAIL_LINES: u64 = 10;
+/// Maximum number of characters kept from the log of a failed task: 200 for each of
+/// [`LOG_TAIL_LINES`] lines.
 const LOG_TAIL_CHARS: usize = 2_000;
 
 /// The reconciliation loop's dependencies.

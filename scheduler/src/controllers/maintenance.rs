@@ -22,7 +22,10 @@ use crate::cluster::{Cluster, try_call};
 
 /// A judgment: each step of a maintenance ends up to this late, and each check may call an agent.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Far above a round trip to a busy agent. A node that is rebooting holds up a check for this long.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// An agent's message is stored in the replicated state. This fits the last lines of a command's
+/// output.
 const MESSAGE_BYTES_MAX: usize = 2000;
 
 /// What driving a maintenance needs.

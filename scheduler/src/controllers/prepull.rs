@@ -17,10 +17,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::ImagePuller;
 
-/// Timeout for pulling all container images of one cron job run.
+/// Timeout for pulling all container images of one cron job run. Generous: at 10 MB/s, it allows
+/// for 18 GB.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Maximum age of the result of pulling a cron job's container images. An older result belongs to a
-/// run that has since been skipped.
+/// run that has since been skipped. Far above the leader's `CHECK_INTERVAL`, within which a current
+/// result is used.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The completion time and result of pulling the container images for one cron job run.

@@ -39,17 +39,19 @@ use crate::api::error::refusal_status;
 use crate::cluster::{Cluster, RpcResult, STALENESS_MAX};
 use crate::raft::error::ReadError;
 
-/// Timeout for a node's first subscription request on a new stream of endpoint locations.
+/// Timeout for a node's first subscription request on a new stream of endpoint locations. Generous,
+/// since a node sends it at once.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a scheduler without a Raft leader keeps streaming endpoint locations to nodes that
-/// accept stale data. Those nodes then try another scheduler.
+/// accept stale data. Those nodes then try another scheduler. Three times `STALENESS_MAX`, since
+/// the next scheduler probably has no leader either.
 const LEADERLESS_STALE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long changes to the service catalog (all workloads and their tasks) are batched, because
 /// each update goes to every node. A judgment: nodes learn up to this much later that a task is
 /// ready, or no longer is.
 const CATALOG_BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of endpoint updates queued for a slow node. Further changes are coalesced into
-/// the next update.
+/// the next update. A longer queue would only deliver outdated ones.
 const RESPONSE_QUEUE_LEN: usize = 2;
 
 /// The gRPC service that streams endpoint locations (which node hosts which IP address) and the

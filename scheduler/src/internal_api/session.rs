@@ -52,16 +52,20 @@ use crate::nodes::transfers::ProgressTracker;
 use crate::nodes::upgrade::{ProtocolRange, check_agent};
 use crate::raft::host::RaftStatus;
 
-/// Timeout for an agent's initial `Hello` message.
+/// Timeout for an agent's initial `Hello` message. Longer than the agent's `WELCOME_TIMEOUT`, after
+/// which it has given up anyway.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connecting node agent is kept waiting for a Raft leader election to finish. Shorter
 /// than the agent's own timeout.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
-/// Maximum number of messages queued for a slow agent.
+/// Maximum number of messages queued for a slow agent. About a minute of heartbeat acknowledgments,
+/// which is far longer than a lease.
 const SESSION_QUEUE_LEN: usize = 64;
-/// Maximum size of a session message from an agent.
+/// Maximum size of a session message from an agent. Bounds what a malicious node makes the
+/// scheduler buffer, and is far above a full node's status report.
 const SESSION_MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of a node's description of itself, which is stored in the replicated state.
+/// Maximum size of a node's description of itself, which is stored in the replicated state. As much
+/// as any object's spec may take (`SPEC_BYTES_MAX`).
 const NODE_INFO_BYTES_MAX: u64 = 256 << 10;
 
 type Relay = AbortOnDropHandle<std::io::Result<()>>;

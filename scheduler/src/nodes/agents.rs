@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Maximum size in bytes of a gRPC message to or from a node agent.
+/// Maximum size in bytes of a gRPC message to or from a node agent. Twice the agent's own
+/// `MESSAGE_BYTES_MAX`, so that the agent's limit is the one that applies.
 pub const AGENT_MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// How much of an unread stream a scheduler buffers. Enough for 1 GB/s at a round trip of 1 ms.

@@ -8,7 +8,8 @@ use crate::cluster::Cluster;
 use crate::nodes::session_registry::SessionRegistry;
 
 /// Number of node agent sessions woken before yielding to other Tokio tasks. Waking thousands at
-/// once would delay Raft messages and cost the leader its leadership.
+/// once would delay Raft messages and cost the leader its leadership. Smaller batches delay Raft
+/// less, but reach the last node later.
 const WAKE_BATCH_SIZE: usize = 32;
 
 /// After each cluster state change, wakes the sessions of the node agents that it affects. Returns

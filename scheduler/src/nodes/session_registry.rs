@@ -18,7 +18,8 @@ use crate::cluster::Cluster;
 /// The leader acknowledges a node's heartbeat only after a Raft quorum has confirmed its
 /// leadership. Heartbeats that arrive within this interval share one confirmation, because one per
 /// heartbeat would take most of the leader's time in a large cluster. Batching doesn't extend
-/// leases, which count from when the heartbeat was sent.
+/// leases, which count from when the heartbeat was sent. A twentieth of the default heartbeat
+/// interval, so the delay hardly matters.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks the sessions and heartbeats of node agents while this scheduler is the leader.

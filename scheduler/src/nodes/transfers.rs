@@ -16,7 +16,8 @@ use tonic::{Code, Status};
 use crate::cluster::Cluster;
 
 /// Delay between migration progress messages from the Raft leader to a follower, and between a
-/// follower's attempts to subscribe to them.
+/// follower's attempts to subscribe to them. Half of the interval at which agents report, so that a
+/// follower adds little delay.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The latest reported progress of each running migration.

@@ -15,7 +15,8 @@ use tonic::Status;
 use crate::cluster::{Cluster, upgrade_blocker};
 use crate::nodes::session_registry::SessionRegistry;
 
-/// Interval between checks whether the cluster version can be raised.
+/// Interval between checks whether the cluster version can be raised. The check is cheap, and an
+/// upgrade ends up to this late.
 const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The range of agent protocol versions that an agent supports.

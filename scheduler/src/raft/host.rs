@@ -35,10 +35,12 @@ use super::snapshot_file::StagedSnapshot;
 use super::transport::{LinkEvent, Transport};
 use crate::telemetry::instruments::Instruments;
 
-/// Capacity of the Raft thread's input queue (proposals, reads and messages from peers).
+/// Capacity of the Raft thread's input queue (proposals, reads and messages from peers). Holds one
+/// input from each of the 5,000 nodes of the largest benchmark (docs/measured.md).
 const INBOX_LEN: usize = 8192;
 /// Maximum number of queued inputs (proposals, reads and messages from peers) processed per
-/// iteration of the Raft thread's loop.
+/// iteration of the Raft thread's loop. Larger batches share one disk sync among more, but delay
+/// ticks and heartbeats.
 const INPUT_BATCH_MAX: usize = 1024;
 
 /// This scheduler's view of the Raft leadership and term.

@@ -5,7 +5,9 @@ use std::collections::{BTreeSet, VecDeque};
 
 use dray_scheduler_core::Change;
 
-/// Maximum number of recent cluster state changes retained, so that API watches can resume.
+/// Maximum number of recent cluster state changes retained, so that API watches can resume. Twice
+/// the 50,000 tasks of the largest benchmark (docs/measured.md), so that a watch survives a change
+/// to all of them.
 const RING_CAPACITY: usize = 100_000;
 
 /// A ring buffer of which API objects changed at which Raft log index, oldest first, so that

@@ -23,18 +23,20 @@ use super::error::ProposeError;
 use super::host::RaftHandle;
 use super::peers::Peers;
 
-/// Timeout for a single request to the Raft leader.
+/// Timeout for a single request to the Raft leader. Half of `LEADER_RETRY_TIMEOUT`, which leaves
+/// time for a second attempt.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The size at which a batch takes no further command. Raft's own messages are about as large.
 const BATCH_BYTES: usize = 1 << 20;
-/// Further callers wait for room in the queue.
+/// Capacity of the queue, beyond which callers wait. Only bounds memory.
 const QUEUE_LEN: usize = 4096;
 /// How long a busy scheduler lets the next batch grow, like PostgreSQL's `commit_delay`. This is
 /// tokio's shortest sleep.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// A scheduler is busy if a batch had this many writes, and took so long that the delay adds little
-/// to it.
+/// A scheduler is busy if a batch had this many writes, and took [`BUSY_DURATION`]. A lone writer
+/// would gain nothing from the delay.
 const BUSY_WRITES: usize = 2;
+/// Four times [`COMMIT_DELAY`], so that the delay adds little to such a batch.
 const BUSY_DURATION: Duration = Duration::from_millis(4);
 
 /// The queue of requests for the leader, which may be this scheduler. Cheap to clone.

@@ -20,7 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::peers::Peers;
 
-/// Maximum number of Raft messages queued per peer scheduler.
+/// Maximum number of Raft messages queued per peer scheduler. Enough for a burst of appends, while
+/// more would only hold outdated messages for a dead peer.
 const PEER_QUEUE_LEN: usize = 1024;
 /// Maximum number of Raft messages buffered in the gRPC stream to a peer. Kept small, because they
 /// are lost when the stream breaks.

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 const MAGIC: [u8; 8] = *b"DRAYWAL2";
 const HEADER_BYTES: usize = 16;
 /// Number of bytes by which the write-ahead log file is preallocated at a time. Small in tests,
-/// which create many files.
+/// which create many files. Larger steps grow the file less often, but each takes longer.
 const PREALLOCATE_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
 /// An open write-ahead log file.

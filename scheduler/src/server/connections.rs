@@ -23,26 +23,31 @@ use tower::ServiceExt;
 
 use super::drain;
 
-/// Maximum number of concurrent RPCs per connection, including streaming RPCs.
+/// Maximum number of concurrent RPCs per connection, including streaming RPCs. Enough for the 1,000
+/// watchers of the API benchmark on one connection.
 const STREAMS_MAX: u32 = 1024;
 /// HTTP/2 keepalive interval and timeout. An unresponsive peer is disconnected after twice this
-/// time.
+/// time. Less would drop peers that are only busy, and more would keep dead streams.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Timeout for the headers of an HTTP/1.1 request.
+/// Timeout for the headers of an HTTP/1.1 request. Generous for a slow link, and no longer than
+/// [`ANONYMOUS_LIFETIME`].
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of anonymous connections, which have presented neither a certificate nor a valid
-/// token. A new one evicts the oldest, so that idle clients can't lock health checks out.
+/// token. A new one evicts the oldest, so that idle clients can't lock health checks out. Far more
+/// than load balancers and joining nodes need.
 const ANONYMOUS_MAX: usize = 256;
 /// How long a connection may stay anonymous. In the second half, a response ends it, so that a busy
-/// client isn't cut off in the middle of a request.
+/// client isn't cut off in the middle of a request. Generous for a health check or a login, which
+/// need one request.
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(10);
 /// An anonymous connection ends after this many responses, which stay in memory if the client
-/// doesn't read them. After half as many, the client is asked to reconnect.
+/// doesn't read them. After half as many, the client is asked to reconnect. Balances that memory
+/// against the cost of new handshakes.
 const ANONYMOUS_RESPONSES_MAX: usize = 64;
-/// Maximum size of the headers of an HTTP/1.1 request.
+/// Maximum size of the headers of an HTTP/1.1 request. Far above a token and a browser's cookies.
 const HEADERS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of concurrent gRPC health checks and joins per connection. No other call of an
-/// anonymous client is read.
+/// anonymous client is read. Few, because an honest client makes one at a time.
 const ANONYMOUS_CALLS_MAX: usize = 4;
 
 /// The connections of one listener.

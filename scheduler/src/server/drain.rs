@@ -14,8 +14,10 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::{Request, Version, header};
 use tokio::runtime::Handle;
 
-/// How much of a body is discarded, and for how long, before the connection is closed after all.
+/// How much of a body is discarded before the connection is closed after all. Many times the
+/// largest valid request, so that a client whose request is too large still gets the error.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
+/// For how long a body is discarded. Enough for [`DRAIN_BYTES_MAX`] at a little over 100 Mbit/s.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes a request's body drain in the background when it is dropped.

@@ -43,20 +43,26 @@ use crate::metrics;
 use crate::raft::error::ReadError;
 
 /// How long a request that is about to be refused waits for this scheduler to catch up with the
-/// leader.
+/// leader. Far above a round of Raft, and short because without a leader every refusal takes this
+/// long.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of requests that wait for that. Anybody can send them.
+/// Maximum number of requests that wait for the scheduler to catch up. Few, because anybody can
+/// send them.
 const CATCH_UPS_MAX: usize = 16;
+/// How many failed authentications are audited. Enough to show an attack, but anybody can cause
+/// them, so they must not fill the disk.
 const REJECTIONS_PER_MINUTE: usize = 10;
 /// The calls that hold a thread or a process on a node. They count as heavy.
 const FILE_CALLS: [&str; 5] =
     ["CopyIn", "CopyOut", "ListFileChanges", "ExportCheckpoint", "ExportVolume"];
 /// So do the calls that expand a short text, and keep the result for as long as they are open.
 const EXPANDING_CALLS: [&str; 3] = ["Apply", "ApplyCompose", "DeleteCompose"];
-/// So does a call with a larger request than this.
+/// A call with a larger request than this counts as heavy. With `TENANT_CALLS_MAX` calls, a
+/// tenant's other requests take at most 16 MiB.
 const LARGE_REQUEST_BYTES: usize = 64 << 10;
 /// Room for gRPC's framing.
 const BODY_BYTES_MAX: usize = REQUEST_BYTES_MAX + 16;
+/// How long a body may take to arrive. Enough for the largest request at a little over 1 Mbit/s.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The paths of the gRPC calls that need no credential.
 const ANONYMOUS_CALL_PATHS: [&str; 2] =

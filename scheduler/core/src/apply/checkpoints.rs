@@ -29,7 +29,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 /// Number of failed checkpoints kept per workload for diagnosis, in addition to each task's latest
-/// periodic attempt.
+/// periodic attempt. Enough to show a pattern, but each stays in the replicated state.
 const FAILED_CHECKPOINTS_KEPT: usize = 20;
 
 /// Records a new checkpoint, which makes the task's node take it.

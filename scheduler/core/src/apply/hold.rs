@@ -22,10 +22,13 @@ use crate::state::{HeldNode, MigrationResult, State};
 /// this value. The ids name directories on the nodes, so ids used by lost log entries must not be
 /// reused.
 const IDS_PER_GENERATION: u64 = 1_000_000;
-/// Maximum number of nodes that an error names.
+/// Maximum number of nodes that an error names. More would bury the error's advice.
 const NODES_NAMED_MAX: usize = 10;
-/// Limits on a node's reports during one hold, so that a malicious node can't bloat the state.
+/// Maximum number of a node's reports during one hold, so that a malicious node can't bloat the
+/// state. It leaves an honest node a few repeats.
 const REPORTS_PER_NODE_MAX: u32 = 5;
+/// Maximum number of volumes in a node's report during a hold. Far more than a node is expected to
+/// have.
 const REPORTED_VOLUMES_MAX: usize = 2_000;
 
 /// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users

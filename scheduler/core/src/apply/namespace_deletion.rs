@@ -44,6 +44,7 @@ pub(super) fn delete(state: &mut State, object: StoredObject) -> OpResult {
 
 /// Names the first few of a namespace's volumes and checkpoints, if it has any.
 fn describe_data(state: &State, name: &str) -> Option<String> {
+    /// How many objects the error names: enough as examples, and the rest are counted.
     const NAMED_MAX: usize = 3;
 
     let mut data: Vec<String> =

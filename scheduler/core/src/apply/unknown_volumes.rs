@@ -17,7 +17,8 @@ use crate::outcome::Reply;
 use crate::state::State;
 
 /// Volumes found on a node's disk but missing from the replicated state are recorded only while the
-/// node has fewer volumes than this, so that a malicious node can't bloat the state.
+/// node has fewer volumes than this, so that a malicious node can't bloat the state. Far more than
+/// a node is expected to have.
 const VOLUMES_PER_NODE_MAX: usize = 1_000;
 
 /// The start of the last year that RFC 3339 can represent, in Unix milliseconds.

@@ -29,7 +29,8 @@ const NODES_TRIED: usize = 8;
 /// of its victims' memory.
 const PREEMPTION_DELAY_MS: u64 = 20_000;
 /// How long a task must be pending before it preempts others, if one balancing round can't try all
-/// candidate nodes.
+/// candidate nodes. Three times [`PREEMPTION_DELAY_MS`], so that later rounds can find a node that
+/// needs no victims.
 pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
 
 /// Plans migrations or preemptions for the pending tasks that fit on no node, highest priority

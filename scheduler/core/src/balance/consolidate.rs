@@ -23,12 +23,14 @@ const NODE_RENT: f32 = 0.04;
 /// small load changes don't undo the consolidation.
 const KNEE_MARGIN: f32 = 0.2;
 /// How long an emptied node is expected to stay empty (four hours), as a multiple of the period
-/// within which a migration must normally repay its cost.
+/// within which a migration must normally repay its cost. An assumption: a larger value empties
+/// nodes whose tasks cost more to migrate.
 const EMPTY_PAYBACK_PERIODS: f32 = 24.0;
 /// Minimum length of usage history that a task needs before it is migrated to consolidate nodes. A
 /// judgment: consolidation is never urgent, so it waits longer than relief does.
 const MEASURED_MIN_MS: u64 = 300_000;
-/// Number of nodes that one balancing round tries to empty.
+/// Number of nodes that one balancing round tries to empty. Few, because each try looks for a
+/// target for all of a node's tasks.
 const NODES_TRIED: usize = 3;
 
 pub(super) fn consolidate(planner: &mut Planner<'_>) {

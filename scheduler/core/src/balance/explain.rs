@@ -31,9 +31,11 @@ pub struct Explanation {
 /// One line of `clusterctl why` output: a one-word topic and its text.
 type Line = (&'static str, String);
 
-/// Maximum number of tasks listed when explaining a node.
+/// Maximum number of tasks listed when explaining a node. Few, so that the explanation stays
+/// readable.
 const TASKS_EXPLAINED: usize = 5;
-/// Minimum usage history required to recommend resource requests.
+/// Minimum usage history required to recommend resource requests. With less, a task's startup would
+/// dominate the recommendation.
 const RECOMMENDATION_MIN_MS: u64 = 600_000;
 
 /// Recommends resource requests that cover a task's typical peak usage plus 15%, the margin of

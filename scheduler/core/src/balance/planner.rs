@@ -29,7 +29,8 @@ const MIGRATIONS_PER_NODE_MAX: u32 = 4;
 /// Number of nodes that one pass of the balancer may examine. Bounds the duration of a balancing
 /// round in a large cluster. A judgment: a pass that runs out goes on elsewhere in the next round.
 pub(super) const SEARCH_BUDGET: usize = 15_000;
-/// Maximum number of tasks reported to the user as worth migrating but unable to migrate.
+/// Maximum number of tasks reported to the user as worth migrating but unable to migrate. More
+/// would bury the plan itself.
 const BLOCKED_MAX: usize = 10;
 
 /// Payback period: the CPU contention that a migration saves must outweigh the migration's own cost
@@ -39,17 +40,22 @@ const PAYBACK_S: f32 = 600.0;
 /// of freeze time and per GiB of memory. These prices are no measurements. Like the rest of the
 /// cost model, they were tuned with `make replay` on the traces in docs/load-balancing.md.
 const FIXED_PRICE: f32 = 34.0;
+/// The price of a second of freeze time. Tuned like [`FIXED_PRICE`].
 const PRICE_PER_FROZEN_S: f32 = 10.0;
+/// The price of a GiB of memory. Tuned like [`FIXED_PRICE`].
 const PRICE_PER_GIB: f32 = 5.0;
 /// Sending and storing a volume keeps about one core busy.
 const PRICE_PER_COPYING_S: f32 = 1.0;
 /// Core count below which a migration's assumed cost scales down with node size. Otherwise
-/// contention on a small node could never outweigh that cost.
+/// contention on a small node could never outweigh that cost. A higher count makes small nodes
+/// migrate for smaller gains.
 const FULL_PRICE_CORES: f32 = 4.0;
-/// Freeze time assumed for a task that has never migrated.
+/// Freeze time assumed for a task that has never migrated. Near a small task's freeze with CRIU
+/// (docs/measured.md).
 const DEFAULT_FREEZE_MS: u64 = 100;
 /// Number of recent migrations at which the balancer stops migrating a task for any reason. Bounds
-/// the churn from flapping labels or a malicious node.
+/// the churn from flapping labels or a malicious node. With less, a task that has just migrated a
+/// few times couldn't leave a contended node.
 const RECENT_MIGRATIONS_MAX: f32 = 6.0;
 
 /// Estimates a task's freeze time from its last migration.
@@ -403,6 +409,7 @@ pub(super) fn violates_labels_or_taints(state: &State, task: &Task) -> bool {
 /// Returns the nodes that recently failed to prepare migrations for at least two tasks. Otherwise
 /// an empty but broken node would remain the best target.
 fn failing_targets(state: &State, now_ms: u64) -> BTreeSet<&NodeName> {
+    /// Long enough to span several attempts, yet a repaired node is soon used again.
     const FAILURE_WINDOW_MS: u64 = 600_000;
 
     let mut failures = BTreeMap::<_, BTreeSet<_>>::new();

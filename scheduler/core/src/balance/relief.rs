@@ -21,16 +21,20 @@ use crate::place::{Constraints, Horizon, mebibytes};
 /// [`TARGET_BATCH_SIZE`] nodes at a time, least loaded first. Both are judgments: larger values
 /// find better pairs, but use up a round's search budget sooner.
 const CANDIDATE_TASKS: usize = 12;
-/// Number of further tasks considered for migration, from those that would help the least.
+/// Number of further tasks considered for migration, from those that would help the least. A third
+/// of [`CANDIDATE_TASKS`], since they are the fallback for larger tasks that fit nowhere.
 const SMALL_CANDIDATE_TASKS: usize = 4;
+/// Number of targets that are compared at a time. [`CANDIDATE_TASKS`] gives the trade-off.
 const TARGET_BATCH_SIZE: usize = 16;
 /// Maximum number of migration target nodes searched when placement rules or resource reservations
-/// exclude the least loaded ones.
+/// exclude the least loaded ones. More would find rarer targets, but let one node use up the search
+/// budget.
 const TARGETS_MAX: usize = 512;
-/// Maximum number of contended nodes that one balancing round tries to relieve.
+/// Maximum number of contended nodes that one balancing round tries to relieve. More would share
+/// the same search budget, and the rest get later rounds.
 const SOURCES_MAX: usize = 64;
 /// Minimum usage history that a task needs before it is migrated for CPU, because startup inflates
-/// CPU usage.
+/// CPU usage. This is three usage reports.
 const MEASURED_MIN_MS: u64 = 30_000;
 
 /// A task whose migration would lower its node's contention cost by more than the migration itself

@@ -15,7 +15,8 @@ use crate::state::State;
 
 /// How long a new leader waits before balancing, so that all nodes have reported metrics.
 const ELECTION_PAUSE_MS: u64 = 2 * REPORT_INTERVAL_MS;
-/// Minimum interval between migration suggestions for the same task.
+/// Minimum interval between migration suggestions for the same task. Each is an event, so a shorter
+/// one would push out the task's other events.
 const SUGGESTION_INTERVAL_MS: u64 = 600_000;
 
 /// Balancer state that the leader keeps in memory between rounds.

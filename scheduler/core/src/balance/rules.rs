@@ -24,6 +24,8 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
     // The pass may run out of search budget, so longer lists start at a different item in each
     // round.
     const UNROTATED_WORKLOADS_MAX: usize = 8;
+    /// Longer lists of tasks start at a different item in each round. Shorter ones are expected to
+    /// fit into the search budget.
     const UNROTATED_TASKS_MAX: usize = 64;
 
     let state = planner.state;
@@ -189,6 +191,7 @@ fn has_soft_rules(template: &Template) -> bool {
 /// Plans one migration that makes a workload meet its soft placement rules better, trying its
 /// worst-placed tasks first. Returns whether a migration was planned.
 fn improve_workload<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
+    /// Few, because each try searches for a target, and other workloads share the search budget.
     const TRIES: usize = 3;
 
     let mut tasks: Vec<_> = running_tasks(planner.state, workload)

@@ -12,7 +12,8 @@ use crate::state::State;
 
 pub const DRAINED: &str = "Drained";
 
-/// Number of blocked tasks that the message of a failed drain names.
+/// Number of blocked tasks that the message of a failed drain names. Few, so that the message stays
+/// readable.
 const BLOCKED_TASKS_NAMED: usize = 5;
 
 /// Returns a node's conditions: `Ready`, `Drained` and those of its probes.

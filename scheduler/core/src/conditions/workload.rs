@@ -19,7 +19,8 @@ use crate::state::State;
 const ROLLED_BACK: &str = "RolledBack";
 
 /// How long all tasks must stay ready before their workload is ready, unless its `minReady` is
-/// shorter. The delay catches applications that crash right after they start.
+/// shorter. The delay catches applications that crash right after they start. A longer one would
+/// catch more, but every `apply` waits for it.
 const MIN_READY_LIMIT: Duration = Duration::from_secs(5);
 
 /// Returns a workload's conditions: `Ready`, `Progressing` and `RolledBack`. `Ready` can change

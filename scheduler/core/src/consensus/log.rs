@@ -6,7 +6,8 @@ use raft::prelude::{Entry, HardState, Snapshot};
 use raft::storage::RaftState;
 use raft::{GetEntriesContext, Storage, StorageError};
 
-/// Maximum size of the entries that are kept although a snapshot covers them.
+/// Maximum size of the entries that are kept although a snapshot covers them. Half of
+/// `LOG_BYTES_MAX`, which bounds their memory likewise.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 
 /// An in-memory copy of the persisted Raft log.

@@ -16,9 +16,11 @@ use crate::codec;
 use crate::state::State;
 
 /// How far the log index skips ahead. Indexes serve as etags, watch positions and directory names,
-/// so those of the lost entries must not come again.
+/// so those of the lost entries must not come again. Far more entries than are expected between a
+/// backup and its restore.
 const INDEX_GAP: u64 = 1_000_000_000;
 /// How far the term skips ahead, so that a leader that was added after the backup is outdated too.
+/// Far more elections than are expected since a backup.
 const TERM_GAP: u64 = 1_000_000;
 
 /// The contents of a backup.

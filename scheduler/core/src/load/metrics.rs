@@ -15,14 +15,16 @@ use super::{ClusterLoad, Demand, NodeLoad, TaskLoad};
 use crate::state::State;
 
 /// Age at which a node's last resource usage report is stale, which excludes the node from
-/// balancing.
+/// balancing. Three intervals, so that one late or lost report doesn't.
 const REPORT_STALE_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// Minimum interval between a node's resource usage reports. More frequent reports are dropped.
+/// Half of an agent's `FAST_INTERVAL_MS`, so that an honest node's reports pass.
 const REPORT_GAP_MS: u64 = 1_000;
 /// How far ahead a task's memory growth is extrapolated: about the time that a balancing decision
 /// and a migration take.
 const LOOKAHEAD_S: f32 = 30.0;
-/// Cap on extrapolated memory growth, as a fraction of the node's memory.
+/// Cap on extrapolated memory growth, as a fraction of the node's memory. With more, one burst of
+/// allocations could make any node look full.
 const GROWTH_MAX: f32 = 0.25;
 
 /// The leader's in-memory store of resource usage for all nodes and tasks.

@@ -25,6 +25,8 @@ const OVERHEAD: Duration = Duration::from_millis(500);
 const SHARED_TRANSFER_MAX: Duration = Duration::from_secs(2);
 /// The longest valid `timeout`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The shortest `timeout` that a drain sets. An agent gives up a second early
+/// (`MIN_DEADLINE_MARGIN`), so less would leave hardly any time to pre-copy.
 const TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// One task's place in a drain.

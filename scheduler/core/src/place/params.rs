@@ -103,7 +103,7 @@ pub(super) fn check_target(
 }
 
 /// Maximum number of missing CPU features to list when explaining why a node can't be a migration's
-/// target.
+/// target. Few, because an older CPU can lack dozens.
 const LISTED_FEATURES_MAX: usize = 4;
 
 #[cfg(test)]

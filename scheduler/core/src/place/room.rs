@@ -10,10 +10,14 @@ use crate::disruption_budget::DisruptionBudgets;
 use crate::refusal::PlacementBlocker;
 use crate::state::{ResourceClaim, has_stopped};
 
-/// Maximum number of tasks migrated or preempted for one other task.
+/// Maximum number of tasks migrated or preempted for one other task. More would fit larger tasks,
+/// but disturb more of the others.
 pub(crate) const DISPLACED_MAX: usize = 8;
-/// These bound the time of one planning pass in a full cluster.
+/// Number of nodes on which one search tries to free capacity. More would find rarer solutions, but
+/// lengthen a planning pass in a full cluster.
 const NODES_TRIED: usize = 8;
+/// Number of failed searches after which a planning pass stops searching. Few, because the next
+/// would probably fail too.
 const FAILED_SEARCHES_MAX: u32 = 4;
 
 /// What must leave a node for a task to fit there. Nothing, if enough is leaving already.

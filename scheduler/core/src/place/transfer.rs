@@ -13,7 +13,8 @@ const DEFAULT_RATE: u64 = 110_000_000;
 /// The size from which a migration's duration says something about the rate. A judgment: at the
 /// default rate, this takes over half a second.
 const MEASURABLE_BYTES: u64 = 64 << 20;
-/// How many times faster than sending a volume it is assumed to be to compare it with a base.
+/// How many times faster than sending a volume it is assumed to be to compare it with a base. A
+/// guess: too high a value misses a drain's deadline, and too low a one declares tasks late.
 const BASE_SPEEDUP: u64 = 4;
 
 /// What it takes to send a task once.

@@ -8,7 +8,8 @@ use super::Plan;
 use crate::command::Op;
 use crate::state::State;
 
-/// How long a base is kept, unless a maintenance is still open.
+/// How long a base is kept, unless a maintenance is still open. Balances the disk space against the
+/// chance that the task returns.
 const BASE_LIFETIME_MS: u64 = 24 * 3_600_000;
 
 /// Discards the unused bases that have expired or whose space is needed. A base is an outdated copy

@@ -10,12 +10,14 @@ use crate::migration_group::{self, may_be_extended, may_be_forced};
 use crate::state::State;
 
 /// How long a migration's target node has, after the source node is lost, to report that it
-/// received all data.
+/// received all data. Time for a target that has all data to reconnect to the leader, but the task
+/// is down meanwhile.
 const SOURCE_LOST_MAX_MS: u64 = 20_000;
 /// How often a migration's progress is written to the Raft log. A judgment: a tenth of the default
 /// stall timeout, and one log entry per migration each time.
 const EXTENSION_INTERVAL_MS: u64 = 60_000;
 /// Later pre-copy rounds are no progress: the task changes its data about as fast as it is sent.
+/// With more, a migration that can't converge would put off its stall timeout for longer.
 const PROGRESSING_ROUNDS_MAX: u32 = 8;
 
 /// Forces completion of, or aborts, each migration that is past its deadline, and aborts those

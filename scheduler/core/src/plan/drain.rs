@@ -30,7 +30,8 @@ pub(super) const DEADLINE_MIGRATIONS: u8 = 4;
 /// Delay before a drain with a deadline retries a failed migration. Short, because time is running
 /// out.
 const DEADLINE_RETRY_MS: u64 = 1000;
-/// For how long a failed migration confirms a blocker.
+/// For how long a failed migration confirms a blocker. It must outlast the delay before a retry,
+/// but an older failure says little about the task now.
 const CONFIRMED_MS: u64 = 60_000;
 
 /// Plans the next steps of all drains.

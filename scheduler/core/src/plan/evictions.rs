@@ -20,6 +20,7 @@ use crate::state::State;
 use crate::volume_replication::VolumeGroup;
 
 /// How long a probe must fail before tasks leave. Other nodes may be about to report the same.
+/// Twice an agent's `PROBE_INTERVAL`, so that each has probed meanwhile.
 const FAULT_DELAY_MS: u64 = 10_000;
 /// How long it must fail before a task that hasn't migrated is restarted, unless its lease is
 /// longer. A judgment, between the task's outage and the loss of its memory to a fault that would
@@ -28,8 +29,9 @@ const RESTART_DELAY_MS: u64 = 60_000;
 /// As many as a node migrates at once by default.
 const EVICTIONS_PER_NODE_MAX: usize = 2;
 /// How many of an eviction's tasks are tried. Looking for a target ranks all nodes, which is slow.
+/// A few times `DISPLACED_MAX`, so that some tasks without a target don't hide the others.
 const TASKS_TRIED_MAX: usize = 4 * DISPLACED_MAX;
-/// Smaller volumes don't relieve a disk.
+/// Smaller volumes don't relieve a disk. Below this, the space gained isn't worth a migration.
 const RELIEVING_BYTES_MIN: u64 = 256 << 20;
 
 /// Tasks of which one or more should leave their node.

@@ -16,7 +16,8 @@ use crate::outcome::Change;
 use crate::state::State;
 
 /// How long a node may retry starting a job's task before the job run fails. The cause may be
-/// transient, or permanent such as a command missing from the container image.
+/// transient, or permanent such as a command missing from the container image. Balances failing a
+/// run needlessly against how long its user waits for the error.
 const TASK_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {

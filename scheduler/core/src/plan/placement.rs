@@ -18,9 +18,11 @@ use crate::state::State;
 
 /// Bounds planning time for a workload whose placement rules require ranking all nodes again for
 /// each task: the maximum number of node scores per reconciliation pass. Remaining tasks are placed
-/// in the next pass.
+/// in the next pass. More would place such a workload in fewer passes, but keep other work waiting.
 const RANKED_NODES_MAX: usize = 20_000;
 /// How long the balancer gets to free capacity on a volume's node, which is quicker than a copy.
+/// Longer than the balancer's longest interval (five times `BALANCE_INTERVAL`), so that it gets a
+/// round.
 const VOLUME_MOVE_DELAY_MS: u64 = 15_000;
 
 pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut Plan) {
@@ -72,6 +74,7 @@ fn place_pending<'a>(
     snapshot: &mut ClusterSnapshot<'a>,
     plan: &mut Plan,
 ) -> Vec<Constraints> {
+    /// Few, because a workload's tasks mostly have the same constraints, and each entry is a copy.
     const UNPLACED_MAX: usize = 16;
 
     let state = snapshot.state();

@@ -9,7 +9,8 @@ use imbl::OrdMap;
 
 use super::State;
 
-/// How many ranges a placement compares at most, which bounds its time in a large cluster.
+/// How many ranges a placement compares at most, which bounds its time in a large cluster. With
+/// fewer, tasks would share numbers more often.
 const CANDIDATES: u32 = 128;
 /// The distance between those ranges. They then cover all numbers, and leave no odd gaps between
 /// ordinary tasks, which have two numbers.

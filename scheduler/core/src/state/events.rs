@@ -13,19 +13,24 @@ use dray_model::{VolumeId, namespace};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-/// Number of events retained per object.
+/// Number of events retained per object. Balances the history that `describe` shows against how
+/// much of [`EVENTS_PER_KIND`] one object can take.
 const EVENTS_PER_OBJECT: usize = 100;
-/// Number of events retained per object kind, including events of deleted objects.
+/// Number of events retained per object kind, including events of deleted objects. At
+/// [`MESSAGE_BYTES_MAX`] each, their messages add about 10 MiB to the state.
 const EVENTS_PER_KIND: usize = 10_000;
 /// Number of events retained per namespace other than `default`, so that none can push out all
-/// others.
+/// others. A quarter of [`EVENTS_PER_KIND`].
 const EVENTS_PER_NAMESPACE: usize = 2500;
 /// Deduplication window. A new event is merged only if two identical events are among this many of
 /// its object's latest events, and the later one is at most [`REPEAT_WITHIN_MS`] old. So when a
 /// sequence of events repeats, its first occurrence stays unmerged. A user's event is merged only
 /// into the object's very last event, to preserve the order of user actions.
 const REPEAT_WITHIN_EVENTS: usize = 10;
+/// Long enough to merge a slow crash loop's events, while a problem that returns later gets a new
+/// one.
 const REPEAT_WITHIN_MS: u64 = 15 * 60 * 1000;
+/// Kubernetes has the same limit for an event's `note`.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The name of something that an event can be about.

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use crate::outcome::Change;
 
-/// What a record takes besides its spec or its values.
+/// What a record takes besides its spec or its values. A rough estimate, which only has to keep
+/// many small records from being free.
 const RECORD_BYTES: u64 = 1024;
 /// The least that an image counts as. Every node's assignment considers every image, so their
 /// number needs a bound too.

@@ -16,7 +16,8 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 /// Number of Raft leader terms remembered for checking the log positions that nodes report. A
-/// position that is older than all of them is accepted without verification.
+/// position that is older than all of them is accepted without verification. Far more elections
+/// than a node is expected to miss.
 const LEADERSHIPS_KEPT: usize = 1_000;
 
 /// A cluster's ID and the history of its Raft log.

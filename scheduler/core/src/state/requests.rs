@@ -13,7 +13,8 @@ use crate::refusal::Refusal;
 /// Number of replies cached, where each step of a transaction counts as one. At 100 writes per
 /// second, this covers more than a minute.
 pub const REQUESTS_KEPT: u64 = 8192;
-/// Maximum size of the warnings in a cached reply. A retry doesn't get the rest.
+/// Maximum size of the warnings in a cached reply. A retry doesn't get the rest. Small, so that
+/// [`REQUESTS_KEPT`] replies have at most 4 MiB of them.
 const WARNING_BYTES_KEPT: usize = 512;
 
 /// The replies to the most recent successful API requests. Rejected requests aren't cached: they

@@ -435,6 +435,8 @@ impl State {
     }
 
     fn release_floating_ip(&mut self, task: &Task) {
+        /// More would give more returning tasks their old address, but each release searches the
+        /// list.
         const REMEMBERED_MAX: usize = 256;
 
         let Some(ip) = task.floating_ip else { return };

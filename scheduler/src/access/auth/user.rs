@@ -50,6 +50,8 @@ pub enum AuthenticationError {
 impl Identity {
     /// Returns when the user's token expires, if it is time to replace it.
     pub fn near_expiry_ms(&self, now_ms: u64) -> Option<u64> {
+        /// How long before a token expires its user is warned, at most. Two weeks, so that somebody
+        /// who works with the cluster only now and then sees it.
         const NOTICE_MAX_MS: u64 = 14 * 24 * 3_600_000;
 
         let (_, token) = self.token.as_ref()?;

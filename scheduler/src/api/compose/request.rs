@@ -15,9 +15,10 @@ use crate::api::error::invalid;
 use crate::api::kind::WAIT_TIMEOUT_DEFAULT;
 
 /// Maximum number of Compose files, env files and attachments. Each bind mount may look at every
-/// attachment.
+/// attachment. Bounds this quadratic work, and is far above a real project's number.
 const FILES_MAX: usize = 2048;
-/// Maximum length of a path in a request. Every attachment is stored with `directory`.
+/// Maximum length of a path in a request. Every attachment is stored with `directory`. A quarter of
+/// Linux's `PATH_MAX`, which still fits real project paths.
 const PATH_BYTES_MAX: usize = 1024;
 
 /// Converts a request's files, without a look at this machine's files or environment.

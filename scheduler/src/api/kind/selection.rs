@@ -17,9 +17,11 @@ use crate::access::auth::denied;
 use crate::api::Api;
 use crate::api::error::{invalid, parse_field};
 
+/// Every requirement is checked against every object. A person writes far fewer.
 const SELECTOR_KEYS_MAX: usize = 32;
 /// Enough to name all workloads of one `Apply`.
 const SELECTOR_VALUES_MAX: usize = dray_api::manifest::DOCUMENTS_MAX;
+/// Fits [`SELECTOR_VALUES_MAX`] values of 63 bytes twice over.
 const SELECTOR_BYTES_MAX: usize = 128 << 10;
 const NAMESPACE: &str = "namespace";
 

@@ -15,8 +15,11 @@ use crate::api::Api;
 use crate::api::error::invalid;
 use crate::cluster::{RpcResult, STALENESS_MAX};
 
+/// The same as the default progress deadline of a Kubernetes Deployment: time to pull images and
+/// roll them out.
 pub(in crate::api) const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
-/// The least time between two checks of one waiter.
+/// The least time between two checks of one waiter. Too short for a person to notice, but a burst
+/// of changes then costs one check.
 const WAIT_PAUSE_MIN: Duration = Duration::from_millis(20);
 
 impl Api {

@@ -21,9 +21,12 @@ use crate::nodes::agents::AgentChannels;
 
 /// Where a section's certificate is while the section is validated. `/tmp` is a tmpfs.
 pub(super) const VALIDATED_PEM: &str = "/tmp/validated.pem";
+/// Generous for starting Caddy's binary on a busy node, and only meant to end a call that hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much of Caddy's log is searched for errors. More would find older ones, but is fetched at
+/// each look.
 const LOG_LINES: u64 = 500;
-/// How much of a node's response is read.
+/// How much of a node's response is read. It allows 2 KiB for each of [`LOG_LINES`] lines.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Whether Caddy can load a Caddyfile.

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 
+/// Each host's error is stored in the replicated state. This fits a few lines.
 pub(super) const ERROR_BYTES_MAX: usize = 400;
 
 /// Re-encodes a user's certificates and key, so that Caddy's parser can't find others in them than

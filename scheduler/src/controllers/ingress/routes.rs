@@ -13,13 +13,17 @@ use dray_scheduler_core::ingress::caddyfile::{self, Caddyfile};
 
 use super::certificates;
 
-/// What the sections and certificates may take of the routes secret.
+/// What the sections and certificates may take of the routes secret. The rest is a margin for what
+/// surrounds them.
 const BYTES_MAX: usize = SECRET_BYTES_MAX - (16 << 10);
-/// What one namespace other than `default` may take.
+/// What one namespace other than `default` may take. Well under half of [`BYTES_MAX`], so that two
+/// namespaces can't fill the ingress.
 const NAMESPACE_BYTES_MAX: usize = 192 << 10;
-/// What one host may take. Its section is validated as one argument of a command.
+/// What one host may take. Its section is validated as one argument of a command. Linux allows
+/// 128 KiB for that (`MAX_ARG_STRLEN`).
 const SECTION_BYTES_MAX: usize = 64 << 10;
-/// What a certificate's file counts for besides its content.
+/// What a certificate's file counts for besides its content. An estimate of its name, so that empty
+/// files aren't free.
 const PEM_OVERHEAD_BYTES: usize = 64;
 
 /// The name and the content of a file with a certificate chain and its key.

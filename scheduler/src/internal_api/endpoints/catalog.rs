@@ -15,7 +15,8 @@ use dray_scheduler_core::{Change, State};
 use crate::raft::ring::ChangeRing;
 
 /// Maximum number of tombstones for removed workloads in the service catalog. Beyond this, they are
-/// dropped and every node gets the full catalog again.
+/// dropped and every node gets the full catalog again. Balances the tombstones' memory against how
+/// often that happens.
 const TOMBSTONES_MAX: usize = 1000;
 
 /// A version of the service catalog (all workloads and their tasks), incremented on every change.

@@ -34,7 +34,8 @@ type ResponseSender = mpsc::Sender<Result<Box<Message>, Status>>;
 /// because a change in which nodes hold the image, and can supply it, triggers no notification.
 const IMAGE_SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of in-flight Raft proposals that carry one node's status reports, including
-/// urgent ones.
+/// urgent ones. Enough that an urgent report needn't wait for others, yet one node can't fill
+/// Raft's queue.
 const PROPOSALS_MAX: usize = 16;
 
 /// The node and the session that the Raft log has registered.

@@ -20,10 +20,10 @@ use dray_scheduler_core::command::NodeReport;
 /// any node has.
 const IMAGES_MAX: usize = 10_000;
 /// Maximum total size of one node's status reports that are waiting to be proposed to Raft. A node
-/// that exceeds it loses its session.
+/// that exceeds it loses its session. As much as its largest message (`SESSION_MESSAGE_BYTES_MAX`).
 const PENDING_BYTES_MAX: u64 = 8 << 20;
 /// Maximum number of a node's warnings waiting to be written to the Raft log. Further warnings
-/// appear only in the agent's own log.
+/// appear only in the agent's own log. The same as the agent's own queue.
 const WARNINGS_MAX: usize = 100;
 
 /// One node's status reports that have not been proposed to Raft yet.

@@ -11,7 +11,8 @@ use dray_model::validate::Violation;
 use crate::refusal::Refusal;
 use crate::state::Footprint;
 
-/// How many of a workload's violations are reported, and how many allowed values each names.
+/// How many of a workload's violations are reported, and how many allowed values each names. Few,
+/// so that the error stays readable.
 const LISTED_MAX: usize = 8;
 
 /// Something that a workload takes, and that a policy may forbid.

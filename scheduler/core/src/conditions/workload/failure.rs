@@ -14,7 +14,8 @@ use crate::place::waiting::pending_reason;
 /// task may depend on another one that is still starting.
 const CRASH_LOOP_RESTARTS: u32 = 4;
 
-/// How long a task may keep failing to start. The cause may be transient.
+/// How long a task may keep failing to start. The cause may be transient. Balances false alarms
+/// against how long `apply` waits for a hopeless task.
 const TASK_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl WorkloadView<'_> {
