@@ -16,7 +16,8 @@ use tokio::time::timeout;
 use crate::files::{read_json, remove_file, write_json};
 use crate::machine::Config;
 
-/// How long a container's start waits for an expired lease to be renewed.
+/// How long a container's start waits for an expired lease to be renewed. Three default heartbeat
+/// intervals.
 const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The agent's last contact with the leading scheduler, and the resulting lease.

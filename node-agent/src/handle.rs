@@ -18,9 +18,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::machine::NodeAddressing;
 
-/// Capacity of the message queue of the node actor (the agent's main event loop).
+/// Capacity of the message queue of the node actor (the agent's main event loop). Enough for an
+/// event from each of a few hundred containers. Further senders wait.
 const MAILBOX_CAPACITY: usize = 256;
-/// Maximum number of warnings queued for the leader. Further warnings are only logged.
+/// Maximum number of warnings queued for the leader. Further warnings are only logged. The leader
+/// keeps no more than this either.
 const WARNINGS_MAX: usize = 100;
 
 /// A message to the node actor, the event loop that owns this node's desired and observed state.

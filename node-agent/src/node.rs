@@ -37,11 +37,12 @@ use crate::lifecycle;
 use crate::machine::{Machine, blocking};
 
 /// Delay in milliseconds before retrying a failed write of the node's assignment (desired state) to
-/// disk.
+/// disk. A full disk doesn't recover much sooner.
 const PERSIST_RETRY_MS: u64 = 1_000;
 
-/// Minimum interval between fsyncs of the node's latest assignment. The syncs are
-/// rate-limited because assignments change many times per second during a migration.
+/// Minimum interval between fsyncs of the node's latest assignment. The syncs are rate-limited
+/// because assignments change many times per second during a migration. Balances those syncs
+/// against how outdated the file can be after a power failure.
 const ASSIGNMENT_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The actor that reconciles this node's observed state with its assignment (desired state).

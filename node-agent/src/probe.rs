@@ -51,14 +51,19 @@ use crate::handle::NodeHandle;
 use crate::instance::InstanceContainer;
 use crate::machine::Machine;
 
-/// Maximum number of health probes that are being launched at the same time on this node.
+/// Maximum number of health probes that are being launched at the same time on this node. With
+/// more, probes that are due together would take the CPUs from tasks, and with fewer they would be
+/// late.
 const MAX_CONCURRENT_PROBES: usize = 8;
 /// How long a probe counts against [`MAX_CONCURRENT_PROBES`]. A probe's cost is in starting it, so
-/// one that is merely waiting doesn't block others.
+/// one that is merely waiting doesn't block others. Longer than starting a process takes on a busy
+/// node.
 const PROBE_PERMIT_DURATION: Duration = Duration::from_millis(300);
-/// Lower bound for the interval of an image's `HEALTHCHECK`.
+/// Lower bound for the interval of an image's `HEALTHCHECK`. The image's author chooses it, and
+/// each probe starts a process.
 const MIN_IMAGE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before retrying a probe that was skipped because the container was frozen.
+/// Delay before retrying a probe that was skipped because the container was frozen. Longer than
+/// most freezes.
 const FROZEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the health probes of this node's containers. Cheap to clone.
@@ -209,6 +214,7 @@ async fn container_probes(machine: &Machine, task: &TaskAssignment) -> Result<Co
 /// Converts an image's `HEALTHCHECK` to a probe. Defaults follow Docker, except for a start period
 /// of one minute: image authors don't expect a slow start to get the container killed.
 fn from_healthcheck(check: Healthcheck) -> Probe {
+    /// Docker's default for both the interval and the timeout.
     const DOCKER_DEFAULT: Duration = Duration::from_secs(30);
 
     Probe {

@@ -26,7 +26,8 @@ use tonic::transport::Channel;
 use crate::machine::Machine;
 
 /// Maximum payload size of one gRPC message that carries part of an image, a volume or a checkpoint
-/// file.
+/// file. Large enough that the cost per message doesn't matter, and well within gRPC's default
+/// limit of 4 MiB.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 /// The response stream of a server-streaming RPC.

@@ -66,10 +66,11 @@ use crate::storage::checkpoint::Checkpoints;
 use crate::storage::images::Images;
 use crate::storage::volumes::{self, VolumeService};
 
-/// Maximum size of a gRPC message, in bytes.
+/// Maximum size of a gRPC message, in bytes. Eight times a migration's chunk, which leaves a margin
+/// for the fields around it.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of concurrent RPCs per connection. A scheduler multiplexes all users' log and
-/// exec streams over one connection.
+/// exec streams over one connection. Far more than one node's users are expected to open.
 const MAX_CONCURRENT_STREAMS: u32 = 2048;
 
 /// Implements the agent's gRPC services. Cheap to clone.

@@ -37,19 +37,23 @@ pub(crate) use page_stream::{PageStreamReader, PageStreamWriter, STALL_TIMEOUT};
 pub(crate) use progress::{LiveProgress, Transfers};
 use tonic::{Code, Status};
 
-/// Maximum payload size of one message of a migration stream, in bytes.
+/// Maximum payload size of one message of a migration stream, in bytes. Other sizes gained less
+/// than the noise (docs/measured.md).
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// Capacity, in items, of the queue in front of the thread that compresses and encodes a
 /// migration's outgoing data. With a longer queue, the data leaves the CPU's cache before it is
 /// sent.
 pub(crate) const ENCODER_QUEUE_CAPACITY: usize = 4;
 /// Capacity, in messages, of the queue between a migration's encoder thread and its gRPC stream.
+/// Short, for the same reason as [`ENCODER_QUEUE_CAPACITY`].
 pub(crate) const STREAM_QUEUE_CAPACITY: usize = 4;
 /// Capacity, in messages, of the queue in front of the thread that stores received memory pages on
-/// a migration's target.
+/// a migration's target. Enough to overlap receiving with storing, and each message holds up to
+/// [`CHUNK_BYTES`].
 pub(crate) const STORE_QUEUE_CAPACITY: usize = 8;
 /// Capacity, in chunks, of the queue in front of each thread that unpacks a received file tree or
-/// volume on a migration's target.
+/// volume on a migration's target. Enough to overlap receiving with writing, and each chunk holds
+/// up to [`CHUNK_BYTES`].
 pub(crate) const ARCHIVE_QUEUE_CAPACITY: usize = 8;
 
 /// Number of low bits that hold the PID in a process number, which combines a container index with

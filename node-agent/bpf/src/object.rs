@@ -9,7 +9,7 @@ use std::time::Instant;
 use libbpf_rs::{MapCore, MapHandle, MapType, ObjectBuilder, PrintLevel};
 
 /// How many lines of libbpf's messages an error has. The verifier gives its reason last, after the
-/// instructions that lead there, which can be thousands.
+/// instructions that lead there, which can be thousands. This is about a screenful.
 const LOG_LINES_MAX: usize = 24;
 
 thread_local! {

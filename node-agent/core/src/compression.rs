@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::rate::rate;
 
 /// While compression is off, one chunk in this many is still compressed, to measure whether
-/// compression would pay off.
+/// compression would pay off. That costs about 3 % of what compressing everything would.
 const PROBE_EVERY: u32 = 32;
 /// Minimum throughput with compression, in percent of the throughput without it, for a transfer to
 /// use compression. The margin pays for the CPU time that compression takes from tasks.

@@ -8,14 +8,17 @@ use std::time::Duration;
 
 use crate::rate::rate;
 
-/// Minimum size of a meaningful throughput sample.
+/// Minimum size of a meaningful throughput sample. Half a second at 1 Gbit/s, so that socket
+/// buffers and TCP's slow start don't distort it.
 const SAMPLE_BYTES: u64 = 64 << 20;
 /// Throughput that a transfer must reach after adding a connection, in percent of the previous
-/// throughput, before it opens another.
+/// throughput, before it opens another. A smaller gain could be noise.
 const MIN_SPEEDUP_PERCENT: u64 = 120;
 /// Default limit on a transfer's parallel connections. The default is further capped at one
-/// connection per `CPUS_PER_CONNECTION` CPUs.
+/// connection per `CPUS_PER_CONNECTION` CPUs. More might fill a faster link, but each takes memory
+/// and CPU time from tasks.
 const DEFAULT_MAX_CONNECTIONS: u32 = 4;
+/// Each connection can keep a CPU busy, so this leaves half of them to tasks.
 const CPUS_PER_CONNECTION: u32 = 2;
 
 /// Decides when a transfer between nodes opens another parallel connection.

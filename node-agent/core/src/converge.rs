@@ -31,13 +31,14 @@ pub use policy::PrecopyPolicy;
 use crate::rate::{bytes, transfer_time};
 
 /// Minimum freeze time that another pre-copy round must save to be worth running once the downtime
-/// budget is met.
+/// budget is met. Less is lost in the tens of milliseconds that any freeze takes.
 const MIN_ROUND_GAIN: Duration = Duration::from_millis(3);
 /// Maximum number of extra pre-copy rounds to shorten a freeze that already fits the downtime
-/// budget.
+/// budget. Few, because each saves less than the one before, and delays the migration.
 const MAX_EXTRA_ROUNDS: u32 = 4;
 /// A pre-copy round makes progress if the data left to send shrinks to this percentage of the
-/// previous round's.
+/// previous round's. Closer to 100, noise would count as progress, and further below, tasks that
+/// converge slowly would be throttled.
 const SHRINK_PERCENT: u32 = 85;
 /// The successive CPU quotas that slow a task down so that pre-copy converges, in permille of the
 /// task's unthrottled usage.
@@ -45,28 +46,35 @@ const THROTTLE_STEPS: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
 /// The least that throttling must be able to save. Requests queue up at a throttled server:
 /// PostgreSQL's clients waited 250 to 400 ms for a freeze of 100 ms.
 const MIN_THROTTLE_GAIN: Duration = Duration::from_millis(100);
-/// Time and number of pre-copy rounds without progress, with the task's CPU fully throttled, after
-/// which the migration is canceled.
+/// Time without progress, with the task's CPU fully throttled, after which the migration is
+/// canceled. Long enough for a burst of writes to end, but the task barely runs meanwhile.
 const STUCK_TIME: Duration = Duration::from_secs(10);
+/// Number of rounds without progress that must also have passed, so that one long round doesn't
+/// cancel a migration.
 const STUCK_ROUNDS: u32 = 3;
 /// Bandwidth to a migration's target node that is assumed until the first measurement, in bytes per
 /// second (1 Gbit/s).
 pub const ASSUMED_BANDWIDTH: u64 = 125_000_000;
-/// Fixed freeze time (everything but sending memory) assumed until a freeze has been measured.
+/// Fixed freeze time (everything but sending memory) assumed until a freeze has been measured. Near
+/// the freeze of a small task (docs/measured.md).
 pub const ASSUMED_FREEZE_OVERHEAD: Duration = Duration::from_millis(50);
 /// Minimum time between reductions of a migrating task's CPU quota when most of the data left to
 /// send is files. A file written in the last second must be read again even if it has not changed
 /// since, so the effect of throttling only shows after that second.
 const FILES_THROTTLE_INTERVAL: Duration = Duration::from_millis(1500);
-/// Pause between pre-copy rounds that mostly read files.
+/// Pause between pre-copy rounds that mostly read files. Without it, rounds would reread the same
+/// recent files at full speed, but the changes pile up meanwhile.
 const FILES_PAUSE: Duration = Duration::from_millis(100);
 /// Pause between pre-copy rounds while a task waits for the other tasks of its migration group,
-/// which are frozen together.
+/// which are frozen together. Balances the CPU time of the rounds against the changes that pile up
+/// for the freeze.
 const GROUP_WAIT_PAUSE: Duration = Duration::from_millis(50);
-/// Pause between pre-copy rounds that find few changes.
+/// Pause between pre-copy rounds that find few changes. Just enough that the loop doesn't spin,
+/// since what changes meanwhile may add to the freeze.
 const ROUND_PAUSE: Duration = Duration::from_millis(2);
 /// How long past its own pre-copy timeout a task waits for the other tasks of its migration group,
-/// which are frozen together.
+/// which are frozen together. Generous, since the others have started at about the same time, and
+/// time out by themselves.
 pub const GROUP_GRACE: Duration = Duration::from_secs(30);
 
 /// The next step of the pre-copy loop.

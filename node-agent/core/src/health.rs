@@ -17,7 +17,8 @@ use dray_model::health::{Health, Hook, Probe};
 use dray_model::spec::Container;
 use serde::{Deserialize, Serialize};
 
-/// Initial probe interval for a container that has just started.
+/// Initial probe interval for a container that has just started. Balances how soon a quick starter
+/// is ready against the probes that a slow one gets.
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A container's health, as derived from its probe results.

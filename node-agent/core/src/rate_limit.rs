@@ -3,7 +3,8 @@
 //! The bucket tracks when the network link is next free (the *theoretical arrival time* of ITU-T
 //! I.371's generic cell rate algorithm), so it needs no timer.
 
-/// Maximum burst after an idle period, in µs of sending at the full rate.
+/// Maximum burst after an idle period, in µs of sending at the full rate. Enough to make up for a
+/// late wake-up, but too short to crowd out other traffic.
 const BURST_US: u64 = 20_000;
 
 /// A single bandwidth limit. To enforce several limits together, call `take` on each of them.

@@ -50,7 +50,7 @@ struct Config {
 
 /// Maximum number of simulated nodes that search for the leader scheduler concurrently. Unlike real
 /// nodes, they share CPUs, so without a limit they would delay each other until the schedulers time
-/// out.
+/// out. Fewer would take longer to attach thousands of nodes.
 const MAX_CONCURRENT_SEARCHES: usize = 64;
 
 fn main() -> Result<()> {

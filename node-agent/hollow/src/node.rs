@@ -22,7 +22,8 @@ use tonic::transport::Endpoint;
 
 use crate::report::Reported;
 
-/// Timeout for a scheduler to accept a node's session.
+/// Timeout for a scheduler to accept a node's session. Longer than a real agent's
+/// `WELCOME_TIMEOUT`, because thousands of nodes share the CPUs.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before an HTTP/2 keepalive ping. Heartbeats are more frequent, so no CPU time is spent
 /// on pings.

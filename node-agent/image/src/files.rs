@@ -22,7 +22,8 @@ pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 const HIGH_OWNERS: &str = "trusted.dray.high-owners";
 /// The xattr on an image layer's root directory with a checksum of its names and inode numbers.
 const INODES: &str = "trusted.dray.inodes";
-/// Maximum number of UIDs and GIDs above 65535 recorded per container image layer.
+/// Maximum number of UIDs and GIDs above 65535 recorded per container image layer. Well above the
+/// number that a container can map (`HIGH_MAX`), and the list takes only 1 KiB.
 const HIGH_OWNERS_MAX: usize = 256;
 /// Maximum number of symlinks followed while resolving one path (path_resolution(7)).
 const LINKS_MAX: usize = 40;

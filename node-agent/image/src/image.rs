@@ -15,7 +15,8 @@ use crate::store::ImageStore;
 const LAYERS_MAX: usize = 500;
 
 /// Maximum size of a container image's manifest or config. Real ones are small, so anything larger
-/// is an attack or a mistake.
+/// is an attack or a mistake. The OCI distribution specification expects manifests of up to this
+/// size to work.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
 /// A container image whose manifest, config and layer blobs are all in the node's image store.

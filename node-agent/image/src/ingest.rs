@@ -23,7 +23,8 @@ use crate::reference::ImageReference;
 use crate::store::{ImageStore, StoreError, io_error};
 use crate::unpack::{LayerError, UnpackLimits};
 
-/// Maximum number of chunks queued for the thread that unpacks an image layer.
+/// Maximum number of chunks queued for the thread that unpacks an image layer. A longer queue lets
+/// the download continue through more of the disk's pauses, but takes memory.
 const UNPACK_QUEUE_CHUNKS: usize = 64;
 
 /// An in-progress write of a container image to the image store. Blocks garbage collection while it

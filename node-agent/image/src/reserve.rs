@@ -3,7 +3,8 @@
 use std::io::{self, Read};
 use std::path::PathBuf;
 
-/// Number of bytes read between two checks of the free disk space.
+/// Number of bytes read between two checks of the free disk space. Each check is a system call, and
+/// the reserve can be overrun by what these bytes unpack to.
 const CHECK_INTERVAL_BYTES: usize = 256 << 10;
 
 /// Free disk space that incoming data, such as container images, must not use up.

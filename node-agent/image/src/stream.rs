@@ -8,7 +8,7 @@ use crate::digest::{Digest, Hasher};
 use crate::pax::BLOCK_BYTES;
 
 /// Maximum size of an entry's extended tar headers (long names, PAX records), which the tar reader
-/// buffers in memory.
+/// buffers in memory. Go's `archive/tar` has the same limit.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 
 /// A reader that hashes and counts the bytes read through it.

@@ -33,6 +33,7 @@ use crate::image::{Image, Layer};
 use crate::store::ImageStore;
 use crate::stream::{HashingReader, LimitedReader};
 
+/// Large enough that decompressing and hashing, not the calls, take the time.
 const READ_BUFFER: usize = 256 << 10;
 
 /// Limits on a container image's unpacked size, as protection against decompression bombs.

@@ -8,7 +8,8 @@ use dray_image::Digest;
 use reqwest::StatusCode;
 use serde_json::Value;
 
-/// Maximum number of characters of a registry's response that an error quotes.
+/// Maximum number of characters of a registry's response that an error quotes. Enough for a
+/// registry's own message, but not for a proxy's page of HTML.
 const MAX_MESSAGE_CHARS: usize = 300;
 
 /// A failed registry request. The caller adds which registry and request it was.

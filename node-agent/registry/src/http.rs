@@ -46,7 +46,8 @@ pub(crate) async fn with_timeout<T>(
         .map_err(Into::into)
 }
 
-/// Timeout between two chunks of a response body.
+/// Timeout between two chunks of a response body. Outlasts several TCP retransmissions, and a
+/// download that times out is resumed.
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {

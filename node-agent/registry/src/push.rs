@@ -17,7 +17,8 @@ use crate::http::{RESPONSE_TIMEOUT, header};
 /// How much of a blob is read at once. A judgment: each read is a trip to a blocking thread, and
 /// each upload holds one chunk in memory.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Minimum average upload rate. A slower upload times out.
+/// Minimum average upload rate. A slower upload times out. Far below any working uplink, so it only
+/// ends an upload that hangs.
 const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 20_000;
 
 impl Repository {

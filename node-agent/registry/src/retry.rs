@@ -6,11 +6,12 @@ use dray_model::Backoff;
 
 use crate::error::RegistryError;
 
-/// The delays between retries, unless the registry asks for a longer one.
+/// The delays between retries, unless the registry asks for a longer one. A glitch costs little,
+/// and an overloaded registry gets a few seconds.
 const RETRY_BACKOFF: Backoff =
     Backoff::doubling(Duration::from_millis(250), Duration::from_secs(4));
 /// Longest `Retry-After` to wait for. If a registry asks for more, the error is returned to the
-/// user.
+/// user. Waits out a limit per minute, but not one of hours.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 
 /// Returns the delay before the next attempt, or `None` to stop retrying. `earlier` is the number

@@ -8,9 +8,11 @@ use crate::client::{DOCKER_HUB, RegistryClient, Repository};
 use crate::error::RegistryError;
 use crate::http::{body, header};
 
-/// Maximum number of pages read from a registry's paginated list of tags or repositories.
+/// Maximum number of pages read from a registry's paginated list of tags or repositories. Ends an
+/// endless list. At 100 names per page, it allows for 20,000.
 const PAGES_MAX: usize = 200;
-/// Maximum number of similar image tags to suggest for a tag that doesn't exist.
+/// Maximum number of similar image tags to suggest for a tag that doesn't exist. Few, so that they
+/// fit on a line.
 const MAX_SIMILAR_TAGS: usize = 5;
 
 /// A repository returned by a registry search.

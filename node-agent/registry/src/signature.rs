@@ -28,7 +28,7 @@ const STATEMENT_TYPE: &str = "application/vnd.in-toto+json";
 /// vulnerability report, and doesn't approve the image.
 const SIGNING_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 /// Maximum number of a container image's OCI referrers (attached artifacts) that are checked for
-/// signatures.
+/// signatures. Far more than a real image has. Each costs a request.
 const REFERRERS_MAX: usize = 100;
 
 /// A set of trusted public keys. A container image must be signed by at least one of them.

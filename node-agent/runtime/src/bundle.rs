@@ -32,7 +32,7 @@ pub struct IdMap {
 
 impl IdMap {
     /// Maximum number of a container's UIDs and GIDs that can be mapped above the regular range (0
-    /// to 65535).
+    /// to 65535). Each takes lines of `uid_map`, which must fit into one page (user_namespaces(7)).
     pub const HIGH_MAX: usize = 32;
     /// The first of the container UIDs and GIDs that give up their host IDs, so that IDs above
     /// 65535 can be mapped instead. Neither Debian nor systemd allocates these.

@@ -162,5 +162,6 @@ impl Cgroup {
     }
 }
 
-/// Default limit on a container's processes and threads.
+/// Default limit on a container's processes and threads. Enough for ordinary servers, while a fork
+/// bomb gets at most an eighth of the kernel's default `pid_max`.
 pub(crate) const DEFAULT_PIDS_LIMIT: u64 = 4096;

@@ -43,7 +43,7 @@ const HELPER_CAPABILITIES: [Capability; 4] = [
 ];
 
 /// Maximum number of skipped files (devices and named pipes) that a copy into a container reports
-/// by name.
+/// by name. About a screenful.
 const SKIPPED_NAMES_MAX: usize = 20;
 
 /// A request to copy files into or out of a container. Relative paths start at the container's

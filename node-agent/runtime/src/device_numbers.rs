@@ -20,15 +20,18 @@ use rustix::fs::{fstat, minor};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 /// Number of placeholders that are created before one is asked for its number, which takes five
-/// times as long.
+/// times as long. Larger batches ask less often, but overshoot by more.
 const BATCH: usize = 32;
 
 /// How long a choice waits for containers that are being set up, which normally takes 10 ms.
+/// Generous for a busy node, yet a stuck setup doesn't hold up a restore for long.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a released number may take to become free, and the interval between attempts to get it.
-/// Between fork and exec, a child process holds all placeholders.
+/// Between fork and exec, a child process holds all placeholders. Far longer than that takes, but a
+/// number that is really taken fails this late.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
+/// About as long as a child takes from fork to exec.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The anonymous device numbers that this process holds.

@@ -105,7 +105,8 @@ pub(crate) struct ExecJob {
     pub request: ExecRequest,
 }
 
-/// Timeout for an exec command to start.
+/// Timeout for an exec command to start. Generous, because the command's binary may come from a
+/// slow disk.
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A message to the helper process that runs a command in a container. `Run` carries the command's

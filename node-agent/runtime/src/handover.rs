@@ -29,7 +29,8 @@ use serde::{Deserialize, Serialize};
 use crate::bundle::Bundle;
 use crate::overlay::as_owner;
 
-/// How long a killed original is awaited. After that, its copy keeps trying to take the locks.
+/// How long a killed original is awaited. After that, its copy keeps trying to take the locks. An
+/// exit normally takes milliseconds, and the copy is frozen meanwhile.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Short, because the copy stays frozen until it has the original's locks.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -8,10 +8,11 @@ use procfs::process::Process;
 
 use crate::cgroup::{Cgroup, CgroupError, IoUsage};
 
-/// Maximum number of bytes read from a process's command line.
+/// Maximum number of bytes read from a process's command line. More than a table of processes can
+/// show.
 const COMMAND_BYTES_MAX: u64 = 512;
 /// Maximum number of bytes read from `/proc/<pid>/status`. A long group list may precede the PID
-/// lines.
+/// lines. This fits the kernel's maximum of 65,536 groups.
 const STATUS_BYTES_MAX: u64 = 1 << 20;
 
 /// One process of a container.

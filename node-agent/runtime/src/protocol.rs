@@ -23,7 +23,8 @@ use crate::state::{ContainerExit, RestoreHook, ShimState};
 /// File name of the Unix socket of a container's shim, in the container's runtime directory.
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
 
-/// Maximum size of a JSON message between the agent and a container's shim.
+/// Maximum size of a JSON message between the agent and a container's shim. It must fit into a Unix
+/// socket's default send buffer, about 200 KiB.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// The exit code of a container that failed before its command was executed, as in Docker.

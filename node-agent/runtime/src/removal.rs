@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use rustix::path::Arg;
 
 /// Maximum number of directories held open. A reopened directory is read again from the start, so a
-/// low value is slower.
+/// low value is slower. This is deeper than ordinary trees, and far below the limit on descriptors.
 const OPEN_DIRS_MAX: usize = 32;
 
 const DIRECTORY: OFlags =

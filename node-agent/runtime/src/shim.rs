@@ -44,7 +44,8 @@ use crate::protocol::{ShimEvent, ShimReply};
 use crate::state::{ContainerPhase, ProcessId, ShimState, write_state};
 use crate::sys::{survive_signal, take_stdin};
 
-/// Maximum number of accepted connections that have not sent their request yet.
+/// Maximum number of accepted connections that have not sent their request yet. Generous, since the
+/// agent sends its request at once.
 const PEERS_MAX: usize = 32;
 
 /// The exit code of a container whose restore failed, or whose exit status couldn't be read.

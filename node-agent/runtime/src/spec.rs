@@ -18,7 +18,8 @@ use crate::security::{
 };
 
 /// Default `RLIMIT_NOFILE`. A node with a lower hard limit applies that instead, including to
-/// processes migrated to it.
+/// processes migrated to it. Enough for busy servers, yet programs that close every possible
+/// descriptor still start quickly.
 const DEFAULT_NOFILE_LIMIT: u64 = 65_536;
 
 /// Spec annotation that keeps the container's stdin open. The OCI spec has no field for this.

@@ -13,7 +13,8 @@ use super::{ContainerName, list_containers};
 use crate::machine::Machine;
 
 /// Space in the run directory that CRIU dumps must leave free for the node's persisted assignment
-/// (desired state) and the containers' state files.
+/// (desired state) and the containers' state files. Leaves a margin, since these files have
+/// kilobytes per task.
 const RESERVED_BYTES: u64 = 8 << 20;
 
 /// Bytes currently available for CRIU dumps in the run directory.

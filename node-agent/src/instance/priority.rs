@@ -19,10 +19,10 @@ use crate::machine::Machine;
 
 /// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the
 /// guard is dropped when the restore ends, but the task stays frozen until the migration is
-/// committed.
+/// committed. Far longer than a commit normally takes (docs/measured.md).
 const PRIORITY_LINGER: Duration = Duration::from_millis(200);
 /// How long a container is assumed to stay in the idle class. It leaves that if it is started
-/// again.
+/// again. Longer than most freezes, so that a drain doesn't rewrite every cgroup for each one.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what
@@ -30,6 +30,7 @@ const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const UNRESERVED_SHARES: u64 = 10;
 /// Minimum CPU shares of a container that has priority while it is dumped or restored. It competes
 /// with the other containers, each of which still has a weight of 3 in the idle scheduling class.
+/// This is the kernel's default, so it outweighs hundreds of them.
 const FREEZING_SHARES: u64 = 1024;
 
 static PRIORITIES: Mutex<Priorities> =

@@ -12,7 +12,8 @@ use dray_runtime::{AdoptError, Adopted, Bundle, Cgroup, Container, ShimState};
 use super::ContainerName;
 use crate::machine::Machine;
 
-/// Delay before retrying a request to an unresponsive shim (a container's parent process).
+/// Delay before retrying a request to an unresponsive shim (a container's parent process). Balances
+/// how soon a recovered shim is noticed against the attempts on a stuck one.
 const SHIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Converts the name of a task instance or of one of its containers to the container runtime's ID.

@@ -10,8 +10,11 @@ use super::SessionContext;
 use crate::handle::NodeMessage;
 use crate::rpc;
 
-/// Interval between checks of how long the node's lease (its right to run containers) has left.
+/// Interval between checks of how long the node's lease (its right to run containers) has left. A
+/// small part of a lease, so that there is time to ask the other nodes.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The additional pause once the lease has expired. A default heartbeat interval, so that the other
+/// nodes are asked no more often than a leader would be.
 const EXPIRED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While no leader renews the lease, asks the other nodes whether the agent may do so itself.

@@ -36,10 +36,11 @@ use crate::instance::stored_volumes;
 use crate::machine::NodeAddressing;
 use crate::monitoring::usage;
 
-/// Timeout for a scheduler to accept the connection and to send its welcome message.
+/// Timeout for a scheduler to accept the connection and to send its welcome message. Longer than
+/// the scheduler's `ELECTION_WAIT` or `ADMISSION_WAIT`, yet several attempts fit into a lease.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between migration progress reports to the leader, and the longest that a status report
-/// waits.
+/// waits. Balances how current the user's view is against the leader's load.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maintains a session with the leader for the lifetime of the agent, reconnecting as needed.

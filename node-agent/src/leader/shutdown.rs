@@ -20,6 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the schedulers get for one request. A judgment: a second more than connecting may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a shutdown waits for schedulers that don't respond. They may be shutting down too.
+/// Longer than an election and several [`CALL_TIMEOUT`]s, but it delays the machine's shutdown.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Asks the schedulers to drain this node, and returns when no further task can leave it. Fails if

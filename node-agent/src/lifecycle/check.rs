@@ -25,6 +25,7 @@ use crate::machine::Machine;
 /// How much of a script the kernel reads to find its interpreter (execve(2)).
 const SCRIPT_HEAD_BYTES: u64 = 256;
 /// Maximum number of a container image's `VOLUME` entries that are checked for a missing mount.
+/// Bounds the warnings for one image. Real ones have a few.
 const MAX_CHECKED_VOLUMES: usize = 16;
 
 /// Checks a container spec against its image, which must be present on this node.

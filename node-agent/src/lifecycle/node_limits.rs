@@ -22,12 +22,14 @@ use super::watch::sigkill_exit;
 use crate::instance::{InstanceContainer, record_exit_cause, writable_layer};
 use crate::machine::Machine;
 
-/// Interval between checks of the disk's free space.
+/// Interval between checks of the disk's free space. A check is one system call, and a fast disk
+/// fills by hundreds of megabytes meanwhile.
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time between measurements of container disk usage, even if the free space hasn't
-/// changed.
+/// changed. Balances the cost of the scans against how long a container can exceed its limit.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
-/// After a disk usage scan, the agent sleeps for this multiple of the scan's duration.
+/// After a disk usage scan, the agent sleeps for this multiple of the scan's duration. Scans then
+/// take a fifth of the time, unless [`MEASURE_INTERVAL`] cuts the sleep short.
 const MEASURE_BACKOFF_FACTOR: u32 = 4;
 
 const FAILED_LAYER: &str =

@@ -18,7 +18,8 @@ use crate::machine::Machine;
 use crate::probe;
 use crate::send::resume;
 
-/// Delay before retrying a failed pause or unpause of a task.
+/// Delay before retrying a failed pause or unpause of a task. Soon enough for a waiting user, but
+/// each failed freeze may stop the task for seconds.
 const PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Freezes a task's containers at a user's request and returns the outcome as an event.

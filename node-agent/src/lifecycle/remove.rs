@@ -32,7 +32,8 @@ pub(crate) enum Retention {
     KeepNothing,
 }
 
-/// Delay before retrying the failed removal of a task instance.
+/// Delay before retrying the failed removal of a task instance. The cause is usually brief, such as
+/// a busy mount, but a lasting one must not make the agent spin.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Removes a task instance from this node completely and returns the outcome as an event.

@@ -15,7 +15,8 @@ use crate::send::is_throttled;
 use crate::storage::volumes::is_in_transfer;
 
 /// Delay before retrying a resize, when the container exceeds its new limit, is being migrated or
-/// doesn't exist yet.
+/// doesn't exist yet. Long, because none of these passes quickly, and an attempt may make the
+/// kernel reclaim memory.
 const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The outcome of an attempt to resize a task, other than a failure.

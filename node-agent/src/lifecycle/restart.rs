@@ -27,7 +27,8 @@ use crate::instance::{
 use crate::machine::{Machine, blocking};
 use crate::probe;
 
-/// Delay before retrying a failed sidecar stop or restart.
+/// Delay before retrying a failed sidecar stop or restart. Balances the sidecar's outage against
+/// the attempts during a lasting failure.
 const SIDECAR_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Finds a running sidecar whose namespaces the restarted main container can join. `None` means

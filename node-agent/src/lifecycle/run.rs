@@ -24,7 +24,8 @@ use crate::instance::{
 use crate::machine::{Machine, private_dir};
 use crate::probe::{load_health, task_health};
 
-/// Timeout for a killed container to exit.
+/// Timeout for a killed container to exit. Generous, because freeing much memory or finishing disk
+/// I/O can take seconds.
 pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A container's exit status, and the reason if the shim knows one.

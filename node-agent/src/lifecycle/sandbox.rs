@@ -11,7 +11,8 @@ use dray_runtime::{IdMap, SeedFile, SpecOverrides, open_files, scratch_tmpfs, sh
 
 /// Paths at which the runtime mounts over the image's files in every container.
 pub(super) const RUNTIME_MOUNTS: [&str; 3] = ["/proc", "/sys", "/dev"];
-/// Maximum number of bytes read from an image's `/etc/passwd` or `/etc/group`.
+/// Maximum number of bytes read from an image's `/etc/passwd` or `/etc/group`. The same as the
+/// runtime's `USERS_BYTES_MAX`, so that both see the same accounts.
 const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
 
 /// Applies a container's limits, `tmpfs` mounts and security context, and resolves symlinks in all

@@ -19,12 +19,14 @@ use crate::instance::{InstanceContainer, reconnect_to_shim};
 use crate::machine::Machine;
 use crate::probe::run_pre_stop;
 
-/// Delay before retrying a failed container stop.
+/// Delay before retrying a failed container stop. Small beside a grace period, yet a lasting
+/// failure doesn't make the agent spin.
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a stop waits for the container's shim to answer, even if no grace period is left.
+/// Generous for a working shim, which answers in milliseconds.
 const SHIM_WAIT_MIN: Duration = Duration::from_secs(1);
 /// What a container has between the stop signal and SIGKILL if its `preStop` hook has used up the
-/// grace period.
+/// grace period. Kubernetes gives the same.
 const GRACE_AFTER_HOOK_MIN: Duration = Duration::from_secs(2);
 
 /// Takes a task out of service, runs its `preStop` hooks, sends the stop signal, and kills the

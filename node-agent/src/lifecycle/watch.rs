@@ -27,6 +27,7 @@ use crate::machine::Machine;
 /// waits for events and forwards them.
 const WATCHER_STACK_BYTES: usize = 128 << 10;
 /// Delay before reconnecting to a container's shim (parent process) after the connection broke.
+/// Short, because the container's exit goes unnoticed meanwhile.
 const SHIM_RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Watches a container until it exits. The returned receiver gets all other events from the

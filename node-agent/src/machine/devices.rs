@@ -21,7 +21,8 @@ const SHARED_KERNEL_MINORS: u32 = 384;
 /// On a shared kernel, an overlay's layers take the numbers after its own.
 const SHARED_KERNEL_STRIDE: u32 = 8;
 
-/// The loop devices that go with each of the cluster's numbers, for a task's volumes.
+/// The loop devices that go with each of the cluster's numbers, for a task's volumes. With
+/// `DEVICE_NUMBERS` numbers, that makes 2^19 devices, which fit into `CHOSEN_MINORS`.
 const VOLUMES_PER_TASK: u32 = 128;
 
 /// The reserved numbers take a descriptor each, and the agent needs as many for its other work.

@@ -30,12 +30,15 @@ use crate::network::catalog::Catalog;
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A probe must fail this often in a row, which takes longer than the agent's own repairs.
 const FAILURES_MIN: u32 = 4;
+/// The pause after a failure. [`FAILURES_MIN`] failures then span more than the
+/// `HOST_CHECK_INTERVAL` of the agent's repairs.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// More than a heartbeat, and less than a probe takes to fail.
 const OUTAGE_SILENCE_MS: u64 = 4000;
 /// A busy disk can take a minute for one write. The kernel reports a hung task after two.
 const HANG_TIMEOUT: Duration = Duration::from_mins(3);
-/// A share's server that is down makes calls hang, and not fail.
+/// A share's server that is down makes calls hang, and not fail. Far longer than a busy server
+/// takes, and much sooner than [`HANG_TIMEOUT`].
 const SHARE_HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the node's probes, and holds their results. Cheap to clone.

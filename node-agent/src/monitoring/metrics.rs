@@ -31,7 +31,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Bounds the memory of a connection that isn't authenticated yet. A scrape's headers are far
 /// smaller.
 const HEADERS_BYTES_MAX: u16 = 16 << 10;
-/// How long the agent may have been without a leader for its frozen containers to be exported.
+/// How long the agent may have been without a leader for its frozen containers to be exported. Half
+/// of a default lease, and several heartbeats.
 const CONTACT_AGE_MAX_MS: u64 = 5_000;
 
 /// An HTTP status, and a message for people.

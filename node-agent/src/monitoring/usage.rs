@@ -24,13 +24,19 @@ use crate::instance::{InstanceContainer, local_volume};
 use crate::machine::Machine;
 
 /// Interval for sampling CPU and memory usage while the node's memory usage is high or new tasks
-/// have just started.
+/// have just started. A fifth of the usual interval, and above the leader's `REPORT_GAP_MS`.
 const FAST_INTERVAL_MS: u64 = 2_000;
-/// Share of the node's memory, in percent, above which usage is sampled at the fast interval.
+/// Share of the node's memory, in percent, above which usage is sampled at the fast interval. Well
+/// below the balancer's `COST_KNEE`, so that it sees fast growth in time.
 const HIGH_MEMORY_PERCENT: u64 = 60;
-/// Share of its CPU limit, in percent, from which a container counts as running at its limit.
+/// Share of its CPU limit, in percent, from which a container counts as running at its limit. A
+/// throttled container's average stays a little below its limit.
 const AT_LIMIT_PERCENT: u64 = 90;
+/// How long samples are kept for usage histories. Balances the history that users see against the
+/// agent's memory.
 const SAMPLES_KEPT_MS: u64 = 3_600_000;
+/// Older samples are thinned out to the usual interval. Only recent ones are worth five times the
+/// memory.
 const ALL_SAMPLES_KEPT_MS: u64 = 300_000;
 
 /// A sample of the kernel's CPU and memory usage counters, for the machine and for each container.

@@ -21,9 +21,10 @@ use crate::handle::publish;
 use crate::network::catalog::Catalog;
 
 /// How long a stopping task waits for the nodes. One whose agent is down can't confirm, and soon
-/// counts as silent.
+/// counts as silent. Far longer than live nodes need, but it delays the stop.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between requests to the leader while a task waits.
+/// Interval between requests to the leader while a task waits. Half of the scheduler's
+/// `CATALOG_BATCH_DELAY`, so that polling adds little to the wait.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(25);
 
 /// What this node and all nodes have applied of the catalog, as Raft log indexes. Cheap to clone.

@@ -34,11 +34,14 @@ use crate::machine::Machine;
 use crate::network::catalog::Catalog;
 
 const DNS_PORT: u16 = 53;
-/// Idle timeout of a DNS-over-TCP connection.
+/// Idle timeout of a DNS-over-TCP connection. RFC 7766 recommends an idle period on the order of
+/// seconds.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of responses buffered per DNS-over-TCP connection.
+/// Maximum number of responses buffered per DNS-over-TCP connection. Generous, since a stub
+/// resolver sends one or two queries at a time.
 const TCP_RESPONSE_BUFFER: usize = 32;
-/// Delay before retrying to bind the DNS port, for example because another process uses it.
+/// Delay before retrying to bind the DNS port, for example because another process uses it. That
+/// needs an operator, so more frequent attempts would gain little.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Serves DNS for the lifetime of the agent.

@@ -34,17 +34,20 @@ use crate::machine::Machine;
 use crate::network::catalog::Catalog;
 
 /// Interval between checks for timed-out address lookups. Also the window for
-/// [`MAX_LOOKUPS_PER_INTERVAL`].
+/// [`MAX_LOOKUPS_PER_INTERVAL`]. A quarter of [`SCHEDULER_REPLY_TIMEOUT`], so that a timeout isn't
+/// noticed much too late.
 const LOOKUP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of address lookups handled per container per [`LOOKUP_CHECK_INTERVAL`]; the
 /// container retransmits the rest. This keeps an address scan from overloading the schedulers or
-/// starving other containers.
+/// starving other containers. A task can still reach 400 new peers per second.
 const MAX_LOOKUPS_PER_INTERVAL: u32 = 100;
 /// How long a scheduler may take to report which node hosts an IP address before the agent switches
-/// to another scheduler.
+/// to another scheduler. A third of `LOOKUP_TIMEOUT`, so that the next one can still answer in
+/// time.
 const SCHEDULER_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between scans for remote IP addresses that are no longer in use, whose location updates
-/// the agent then unsubscribes from.
+/// the agent then unsubscribes from. A tenth of `ENDPOINT_IDLE_TIMEOUT`, which needs no more
+/// precision.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Tells the kernel which node hosts an overlay IP address whenever it lacks a forwarding entry.

@@ -31,9 +31,13 @@ use crate::machine::Machine;
 use crate::network::catalog::Catalog;
 
 /// How often a node announces an address that it has gained, in case a broadcast is lost.
+/// keepalived sends as many by default.
 const ANNOUNCEMENTS: u32 = 5;
-/// Interval between announcements, and between checks of the lease.
+/// Interval between announcements, and between checks of the lease. Far below the seconds between a
+/// lease's expiry and the node's loss, after which another node may take the address.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the routes are rewritten, in case somebody has changed them. The same as for the rest
+/// of the network (`HOST_CHECK_INTERVAL`).
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maps each local or incoming instance that has a floating IP, and that IP, to the task's own IP.

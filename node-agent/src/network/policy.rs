@@ -33,16 +33,21 @@ use crate::machine::{Encryption, Machine};
 use crate::network::catalog::Catalog;
 use crate::network::deregistration::Deregistration;
 
-/// How long a starting container waits for the firewall rules to include it.
+/// How long a starting container waits for the firewall rules to include it. Generous: a reload
+/// normally takes tens of milliseconds.
 const FIREWALL_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that nobody has changed Dray's interfaces, routing rules and firewall.
+/// Balances the work of an idle node against how long such damage lasts.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the rules of a task that has migrated away may stay. A reload takes 20 ms of CPU time,
 /// and a drain would need one per task.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a starting task waits to appear in the cluster-wide catalog of tasks. It then waits
-/// [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
+/// [`CATALOG_PROPAGATION_DELAY`] for the other nodes. Far longer than that normally takes, but
+/// without a leader every start waits this long.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
+/// Four times the scheduler's `CATALOG_BATCH_DELAY`, which leaves the other nodes time to reload
+/// their firewalls.
 const CATALOG_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 
 /// The task instances covered by the installed firewall rules.

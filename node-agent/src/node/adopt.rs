@@ -36,9 +36,11 @@ use crate::send::lift_throttle;
 /// Failure message for operations that an agent restart interrupted.
 const AGENT_RESTARTED: &str = "interrupted by a restart of the node agent";
 
-/// How long a restarted agent waits for a container's shim (parent process) to respond.
+/// How long a restarted agent waits for a container's shim (parent process) to respond. Generous
+/// for a working shim, and a small part of a lease, since a stuck one delays the agent's start.
 const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before inspecting a task's containers again when their state could not be determined.
+/// Balances how long the task stays unmanaged against the attempts on a stuck shim.
 const REINSPECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Inspects the containers of every task on this node and returns the observed state.

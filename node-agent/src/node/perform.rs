@@ -144,6 +144,7 @@ async fn prepare_for_migration(
 /// Returns the memory that transfers have freed to the kernel, once for all that end at about the
 /// same time.
 async fn trim_heap_soon() {
+    /// Long enough for a drain's transfers to share one trim, which locks the heap.
     const DELAY: Duration = Duration::from_secs(1);
     static WAITING: Semaphore = Semaphore::const_new(1);
 

@@ -17,9 +17,11 @@ use super::locks::ProbeGuard;
 use crate::instance::{InstanceContainer, live_container};
 use crate::machine::Machine;
 
-/// Maximum number of bytes kept from an exec probe's output.
+/// Maximum number of bytes kept from an exec probe's output. Enough for an error line in the task's
+/// status.
 const MAX_OUTPUT_BYTES: usize = 200;
-/// Maximum number of characters of a command name shown in messages.
+/// Maximum number of characters of a command name shown in messages. That leaves part of a line for
+/// the error itself.
 const MAX_DISPLAY_CHARS: usize = 60;
 
 /// Runs an exec probe, which succeeds on exit code 0. Dropping the future kills the command. The

@@ -16,8 +16,10 @@ use crate::machine::Machine;
 
 /// A judgment: long enough for a hook that loads data, yet a stuck one fails eventually.
 const POST_START_TIMEOUT: Duration = Duration::from_mins(10);
-/// How long an HTTP `postStart` hook waits for the container to listen, and how often it tries.
+/// How long an HTTP `postStart` hook waits for the container to listen. The same as a probe's
+/// `DEFAULT_START_PERIOD`.
 const LISTEN_TIMEOUT: Duration = Duration::from_mins(1);
+/// Delays the task's readiness, while a refused connection costs little.
 const LISTEN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs a container's `postStart` hook. `own` is the task with its template reduced to this one

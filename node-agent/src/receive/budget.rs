@@ -13,10 +13,11 @@ use parking_lot::Mutex;
 use procfs::{Current as _, Meminfo};
 
 /// A task's memory may grow during its migration, so the source may send this multiple of the size
-/// that it declared, plus [`GROWTH_ALLOWANCE_BYTES`].
+/// that it declared, plus [`GROWTH_ALLOWANCE_BYTES`]. Generous, since it only has to stop a
+/// malicious source.
 const MAX_GROWTH_FACTOR: u64 = 4;
 /// Bytes that a migration's source may send in addition to [`MAX_GROWTH_FACTOR`] times the size
-/// that it declared for the task.
+/// that it declared for the task. This lets a tiny task grow too.
 const GROWTH_ALLOWANCE_BYTES: u64 = 1 << 30;
 
 /// Total bytes of memory reserved for incoming migrations. Cheap to clone.

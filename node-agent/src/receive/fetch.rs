@@ -41,15 +41,19 @@ use crate::machine::blocking;
 use crate::rpc;
 use crate::transfer::{LiveProgress, Pages, PostcopyError, decode, process_number, runs};
 
-/// Delay before reconnecting to the migration's source node to fetch post-copy pages.
+/// Delay before reconnecting to the migration's source node to fetch post-copy pages. Short,
+/// because the task's threads may be waiting for these pages.
 const SOURCE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Interval at which the post-copy fetcher checks whether CRIU has started to restore a sidecar.
+/// Short, because the task is frozen meanwhile.
 const SIDECAR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Timeout for the migration's source node to respond to a request for memory pages.
+/// Timeout for the migration's source node to respond to a request for memory pages. Outlasts
+/// several TCP retransmissions, but the task's threads wait this long for a new connection.
 const SOURCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of outstanding memory page requests per stream to the migration's source. Further
-/// requests queue in the pager (userfaultfd handler).
+/// requests queue in the pager (userfaultfd handler). Above the faults of hundreds of threads and
+/// the prefetches together.
 const MAX_PENDING_REQUESTS: usize = 1024;
 
 /// Starts fetching a restored task's missing memory from the migration's source in the background.

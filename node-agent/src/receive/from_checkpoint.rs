@@ -28,12 +28,14 @@ use crate::machine::{Machine, blocking, spawn_blocking};
 use crate::storage::checkpoint::{CheckpointChain, ensure_chain_local};
 use crate::transfer::clock::Stopwatch;
 
-/// Number of messages to read ahead from the checkpoint file.
+/// Number of messages to read ahead from the checkpoint file. Enough to overlap reading with
+/// restoring, and more would only take memory.
 const READ_AHEAD_MESSAGES: usize = 4;
 
-/// How long a restore waits for the task's stopped instance to release its device numbers, and the
-/// interval at which it looks.
+/// How long a restore waits for the task's stopped instance to release its device numbers. Far
+/// longer than a removal normally takes, but a number that is really taken fails this late.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Small beside a restore from a checkpoint, so that polling adds little to it.
 const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restores a checkpoint and resumes the container. This node must own the task.

@@ -38,7 +38,7 @@ use crate::transfer::{
 };
 
 /// Maximum number of archives (file trees, volumes, CRIU images) that a migration's source may
-/// stream concurrently.
+/// stream concurrently. Each takes a thread, so this bounds what a malicious source can use.
 const OPEN_ARCHIVES_MAX: usize = 64;
 
 /// The memory pages and files received so far for one task that is migrating to this node.

@@ -25,7 +25,8 @@ use crate::rpc::{self, ResponseSender, ResponseStream};
 use crate::transfer::decode;
 
 /// How long an additional migration connection waits for the first memory pages to arrive on the
-/// main connection, which creates the store for them.
+/// main connection, which creates the store for them. Generous, since the source has already sent
+/// those pages.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type StoreSender = mpsc::Sender<StoreCommand>;

@@ -37,7 +37,8 @@ use crate::machine::Machine;
 use crate::transfer::{CHUNK_BYTES, Pages, STORE_QUEUE_CAPACITY, decompress};
 
 /// How many bytes of pages are written per check of the node's free memory. A task may grow during
-/// its migration, and its copy must not get a neighbor killed.
+/// its migration, and its copy must not get a neighbor killed. Balances the cost of the checks
+/// against how far the copy can overshoot.
 const MEMORY_CHECK_BYTES: u64 = 8 << 20;
 
 /// Receives the messages of a pre-restore, if the source sends any.

@@ -28,17 +28,21 @@ use crate::machine::Machine;
 use crate::transfer::clock::step;
 
 /// Timeout for a restored container to reach the running state after it is told to resume.
+/// Generous: it normally takes milliseconds, and the task has no other copy by now.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to wait for a source on this kernel to say that it has released its file locks, and the
-/// interval at which to look. If its agent is down or cut off, this node then kills the original.
+/// How long to wait for a source on this kernel to say that it has released its file locks. If its
+/// agent is down or cut off, this node then kills the original. Far longer than a working source
+/// needs, but the task is frozen meanwhile.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Short, because the task is frozen meanwhile.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Delay between attempts to connect a container to the network.
+/// Delay between attempts to connect a container to the network. The cause is unlikely to pass much
+/// sooner, but the task is frozen meanwhile.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying to resume a restored container. Short, because its clients are waiting.
 pub(crate) const RESUME_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of attempts to connect a restored container to the network before the whole resume fails
-/// and is retried.
+/// and is retried. With [`CONNECT_RETRY_DELAY`], that rides out a fault of a few seconds.
 const CONNECT_ATTEMPTS: u32 = 5;
 
 /// Resumes a restored container and returns the outcome as an event.

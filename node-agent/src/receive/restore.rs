@@ -35,9 +35,11 @@ use crate::probe::{save_health, task_health};
 use crate::transfer::TaskMetadata;
 use crate::transfer::clock::Stopwatch;
 
-/// Timeout for the restore of a task, unless its `maxDowntime` is longer.
+/// Timeout for the restore of a task, unless its `maxDowntime` is longer. Generous: the slowest
+/// freezes in docs/measured.md take seconds.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(240);
-/// Timeout for a container's shim (parent process) to report why a CRIU restore failed.
+/// Timeout for a container's shim (parent process) to report why a CRIU restore failed. Short,
+/// because the task stays frozen on the source until the failure is reported.
 const FAILURE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A CRIU restore that is prepared while the task still runs on the migration's source node, to

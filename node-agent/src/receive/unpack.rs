@@ -38,7 +38,7 @@ use crate::transfer::{
 /// connections: up to 32,768, at about 130 bytes each.
 const METADATA_BYTES_MAX: u64 = 8 << 20;
 /// Maximum size of the list of file checksums that a migration's source sends, in bytes. It takes
-/// about 100 bytes per file plus 30 per MiB of data.
+/// about 100 bytes per file plus 30 per MiB of data. So this allows for over two million files.
 const CHECKSUMS_BYTES_MAX: u64 = 256 << 20;
 
 /// Ranges of UIDs and GIDs that may own received files.

@@ -19,8 +19,10 @@ use crate::files::remove_file;
 use crate::instance::{LocalVolume, attach_volume, local_volume};
 use crate::machine::{Machine, any_loop_minor};
 
-/// How long replication may take to close a replica, and the interval at which to look.
+/// How long replication may take to close a replica. Generous, because it may have to sync to a
+/// slow disk.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Short, because a migration is waiting, and a look costs little.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A volume that is attached, and waits for its blocks.

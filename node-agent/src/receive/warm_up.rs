@@ -11,7 +11,8 @@ use super::requirements::free_task_memory;
 use crate::instance::{may_warm_up, notices_opens, volumes};
 use crate::transfer::PageCache;
 
-/// Leaves the disk and the CPUs to the requests that have waited through the freeze.
+/// Leaves the disk and the CPUs to the requests that have waited through the freeze. Time for a few
+/// requests, but the cache stays cold meanwhile.
 const START_DELAY: Duration = Duration::from_millis(50);
 
 /// Waits in the background for the migration's commit, and then reads the files that `cache` lists

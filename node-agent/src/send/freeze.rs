@@ -25,14 +25,16 @@ use crate::machine::spawn_blocking;
 
 /// How long a CRIU dump may take before the freeze is reported to the leader, which then starts its
 /// deadline for frozen tasks. A shorter freeze is reported after the dump, because reporting takes
-/// time.
+/// time. Longer than most dumps, and small beside that deadline.
 const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
-/// The delay for a freeze with a limit.
+/// The delay for a freeze with a limit. Short, because the leader can't enforce the limit before
+/// the report.
 const LIMITED_FREEZE_REPORT_DELAY: Duration = Duration::from_millis(30);
 /// How long the checks may keep a freeze without a limit from being reported. A judgment: more than
 /// the 2 s that they wait for AIO requests.
 const UNREPORTED_CHECKS_MAX: Duration = Duration::from_secs(3);
-/// Interval between warnings that CRIU still holds a container whose dump was canceled.
+/// Interval between warnings that CRIU still holds a container whose dump was canceled. Far longer
+/// than CRIU needs to exit, and rare enough not to flood the log.
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Makes one attempt to freeze and dump a task. On success, the task is recorded in

@@ -21,18 +21,21 @@ use super::thaw;
 use super::throttle::Throttle;
 
 /// Maximum number of times to retry freezing a container after a transient condition prevents its
-/// dump, such as a TCP handshake in progress.
+/// dump, such as a TCP handshake in progress. With [`FREEZE_BACKOFF`], the pauses add up to about a
+/// second.
 const MAX_FREEZE_RETRIES: u32 = 24;
 /// Number of freezes in which pre-restore may find something unsupported, which is often
-/// short-lived.
+/// short-lived. Few, because each freezes the task, and CRIU can take over.
 const PRE_RESTORE_ATTEMPTS: u32 = 4;
 /// Number of attempts to freeze a container that are retried if a socket has an unread UDP
-/// datagram. Later attempts let CRIU drop the datagram, as a network might.
+/// datagram. Later attempts let CRIU drop the datagram, as a network might. A quarter of
+/// [`MAX_FREEZE_RETRIES`], because a busy socket is never empty.
 const DATAGRAM_WAIT_ATTEMPTS: u32 = 6;
 /// How long before a retried freeze to start buffering incoming packets, so that the container can
-/// accept all pending connections.
+/// accept all pending connections. About one time slice, since clients already wait meanwhile.
 const CONNECTION_SETTLE_TIME: Duration = Duration::from_millis(3);
-/// The delays between failed attempts to freeze and dump a container.
+/// The delays between failed attempts to freeze and dump a container. Short, because the causes
+/// last about a round trip, and the task dirties memory meanwhile.
 const FREEZE_BACKOFF: Backoff =
     Backoff::doubling(Duration::from_millis(5), Duration::from_millis(40));
 

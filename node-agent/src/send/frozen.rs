@@ -230,7 +230,7 @@ fn outgoing_migration(source: &MigrationSource, id: &InstanceId) -> Option<Migra
 }
 
 /// How long other nodes may take to learn of a migration. Until then, their packets for the task
-/// still arrive at the source.
+/// still arrive at the source. Generous: they normally need a fraction of a second.
 const RELAY_TIME: Duration = Duration::from_secs(2);
 
 /// Forwards a task's buffered packets to the node that now owns the task. If no other node owns it,

@@ -19,8 +19,11 @@ use crate::transfer::{
     Outbox, OutboxItem, announce_memfd, container_and_pid, process_number, runs,
 };
 
-/// Upper and lower bounds on the bytes of memory sent between two checks of the pre-copy deadline.
+/// Upper bound on the bytes of memory sent between two checks of the pre-copy deadline. About an
+/// eighth of a second at 1 Gbit/s, in case the bandwidth is overestimated.
 pub(super) const PART_BYTES_MAX: u64 = 16 << 20;
+/// Lower bound on the bytes of memory sent between two checks of the pre-copy deadline: what
+/// `BANDWIDTH_MIN` allows at `DEADLINE_CHECKS_PER_SECOND`.
 pub(super) const PART_BYTES_MIN: u64 = 256 << 10;
 /// Maximum number of page runs (contiguous address ranges) per message. That many take less than 1
 /// MiB of the 8 MiB message size limit.

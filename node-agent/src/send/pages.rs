@@ -28,7 +28,8 @@ use crate::machine::{Machine, blocking};
 use crate::rpc::{self, ResponseSender, ResponseStream};
 use crate::transfer::{Pacer, Pages, PostcopyError, encode, process_number, ranges_of_runs};
 
-/// Maximum amount of memory that a post-copy target may ask for in one request, in bytes.
+/// Maximum amount of memory that a post-copy target may ask for in one request, in bytes. Well
+/// above what an honest pager asks for, and it bounds the source's buffer.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// Serves the pages of a frozen task to the post-copy target.

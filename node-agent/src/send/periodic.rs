@@ -26,11 +26,13 @@ use super::engine::EngineChoice;
 use super::task::{DumpCandidate, blocks_engine};
 use crate::machine::Machine;
 
-/// The first interval between a task's checks. It doubles while the task can migrate.
+/// The first interval between a task's checks. It doubles while the task can migrate. Short, so
+/// that a new task's blockers show soon.
 const TICK: Duration = Duration::from_secs(1);
 /// A judgment: it trades the CPU time of the checks for how soon `get tasks` shows a new blocker.
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// A blocked task is checked more often, because a drain may be waiting for it.
+/// A blocked task is checked more often, because a drain may be waiting for it. Balances that wait
+/// against the CPU time of the checks.
 const BLOCKED_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// A check is followed by a pause of this many times its duration, so checks use about 2 % of one
 /// CPU at most.

@@ -47,9 +47,11 @@ use crate::instance::lift_io_limits;
 use crate::machine::{blocking, spawn_blocking};
 use crate::transfer::CHUNK_BYTES;
 
-/// How long a freeze waits for others. Meanwhile, the task dirties more memory.
+/// How long a freeze waits for others. Meanwhile, the task dirties more memory. Longer than a small
+/// task's freeze (docs/measured.md).
 const FREEZE_QUEUE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long after its dump a task may be sent without a separate report of the freeze.
+/// How long after its dump a task may be sent without a separate report of the freeze. That saves a
+/// Raft entry, but delays the report of a slower transfer by this much (docs/measured.md).
 const QUICK_TRANSFER_TIME: Duration = Duration::from_millis(30);
 
 impl OutgoingTransfer<'_> {

@@ -104,6 +104,7 @@ impl PreRestoreSender {
 }
 
 impl PageRoute for Series<'_> {
+    /// Small enough to stay in the CPU's cache between reading and encrypting.
     const BATCH_BYTES: usize = 256 << 10;
 
     fn send(&mut self, pages: Pages) -> Result<()> {

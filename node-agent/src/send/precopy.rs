@@ -41,13 +41,14 @@ use crate::instance::{lift_io_limits, may_warm_up};
 use crate::transfer::OutboxItem;
 use crate::transfer::clock::micros;
 
-/// How many times per second a pre-copy round checks its deadline.
+/// How many times per second a pre-copy round checks its deadline. Several checks then fall into
+/// `MIN_DEADLINE_MARGIN`.
 const DEADLINE_CHECKS_PER_SECOND: u64 = 4;
 
 /// The second sends what has changed during the first, which is long.
 const CATCH_UP_ROUNDS: u32 = 2;
 /// After a longer pre-copy, even an empty round is needed: it finds out whether the copy's clocks
-/// lag.
+/// lag. Below `CLOCK_LAG_MAX`, up to which a freeze can wait for them instead.
 const BRIEF_PRECOPY: Duration = Duration::from_millis(400);
 
 /// The pre-copy state of one task.

@@ -30,7 +30,7 @@ use crate::transfer::clock::{micros, step};
 use crate::transfer::{Archive, Outbox, OutboxItem, SidecarMetadata, TaskMetadata};
 
 /// After a longer dump, the connections that were listed at its start are listed again, as clients
-/// may have come since.
+/// may have come since. Balances missing those clients against a second listing during the freeze.
 const FLOWS_AGE_MAX: Duration = Duration::from_millis(50);
 
 /// Sends the CRIU images and the remaining state, and waits until the target confirms that it has

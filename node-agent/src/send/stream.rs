@@ -35,6 +35,7 @@ use crate::transfer::clock::offset_us;
 use crate::transfer::{Outbox, OutboxItem, Pacer};
 
 /// How long a migration's source waits for the target to acknowledge that the migration has failed.
+/// Far above a round trip, but short, because the target may be dead.
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The gRPC stream that carries a task's state to a migration's target, once the target has

@@ -16,11 +16,14 @@ use super::{MigrationSource, lift_throttle};
 use crate::instance::{InstanceContainer, active_containers, live_container, remove_dump};
 use crate::machine::Machine;
 
-/// Timeout for a CRIU process started by a previous agent to detach from a container.
+/// Timeout for a CRIU process started by a previous agent to detach from a container. Generous,
+/// because CRIU may still be dumping, and the container can't be thawed safely before.
 const CRIU_DETACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the kernel to freeze all processes of a container.
+/// Timeout for the kernel to freeze all processes of a container. Generous: it normally takes a
+/// millisecond, unless a process waits for a slow disk.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before retrying after a frozen container fails to thaw.
+/// Delay before retrying after a frozen container fails to thaw. The task is down meanwhile, but a
+/// lasting failure must not make the agent spin.
 const THAW_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Thaws a frozen container and returns the outcome as an event.

@@ -21,7 +21,8 @@ use crate::instance::{
 use crate::machine::Machine;
 use crate::transfer::clock::micros;
 
-/// Minimum interval over which a task's CPU usage is measured.
+/// Minimum interval over which a task's CPU usage is measured. At least two of the kernel's ticks,
+/// since less would be mostly noise.
 const MIN_CPU_SAMPLE_TIME: Duration = Duration::from_millis(20);
 
 /// Applies and lifts CPU throttling for one task.

@@ -15,7 +15,8 @@ use super::execs::ExecEviction;
 use super::task::{DumpCandidate, blocks_engine, ensure_no_blockers};
 use crate::handle::NodeHandle;
 
-/// How long an `exec` command may still run once its task is ready to be frozen.
+/// How long an `exec` command may still run once its task is ready to be frozen. Enough for a probe
+/// or a short command, while an open shell delays the migration only this long.
 pub(crate) const EXEC_GRACE: Duration = Duration::from_secs(10);
 /// How long a freeze that is overdue still waits, so that `exec` commands can be ended.
 const URGENT_TIMEOUT: Duration = Duration::from_secs(1);

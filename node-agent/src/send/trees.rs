@@ -19,7 +19,8 @@ use crate::instance::{archive_of, log_trees};
 use crate::transfer::{Archive, Outbox};
 
 /// How long a task's volumes stay frozen (`FIFREEZE`) while waiting for CRIU to finish its dump.
-/// They are thawed after that, because CRIU may be blocked on one of them.
+/// They are thawed after that, because CRIU may be blocked on one of them. Longer than most dumps,
+/// but a blocked one adds this much to the freeze.
 const DUMP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a link of 1 Gbit/s sends while the target counts through one inode number of a tmpfs.

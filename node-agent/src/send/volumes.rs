@@ -31,11 +31,13 @@ use crate::transfer::{
 };
 
 /// How long to wait for a frozen volume's filesystem to stop discarding (trimming) blocks before
-/// checksumming its disk image fails, and the polling interval.
+/// checksumming its disk image fails. Generous, because discarding a large deleted file is slow.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Short, because the task is frozen meanwhile.
 const DISCARD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Bounds the search for cached files.
+/// Bounds the search for cached files. More would warm up more of a volume with many files, but
+/// delay the migration.
 const CACHE_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Volumes that are being frozen in the background. Dropping this thaws them.

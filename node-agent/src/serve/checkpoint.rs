@@ -22,7 +22,8 @@ use crate::storage::checkpoint::{
     digest_file, ensure_chain_local, rescan_store,
 };
 
-/// Maximum size of an imported checkpoint file, in bytes (1 TiB).
+/// Maximum size of an imported checkpoint file, in bytes (1 TiB). Above any expected checkpoint, so
+/// it only ends an endless upload.
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
 /// Streams a checkpoint file unmodified to another node, if the scheduler has authorized that node

@@ -29,12 +29,15 @@ use super::selected::SelectedContainer;
 use super::threads::run_on_limited_thread;
 use crate::rpc::{self, ResponseSender, ResponseStream};
 
-/// Maximum payload size of one exec output message.
+/// Maximum payload size of one exec output message. Half of a pipe's default capacity: larger
+/// messages would rarely be filled, and each session holds a buffer.
 const CHUNK_BYTES: usize = 32 << 10;
 /// How long an exec session still reads output after its command exits, for example from a `tee`
-/// that the command started.
+/// that the command started. Time to flush, but a command that leaves a daemon behind returns this
+/// late.
 const OUTPUT_GRACE: Duration = Duration::from_millis(250);
-/// Upper bound on the unread bytes that a terminal can buffer.
+/// Upper bound on the unread bytes that a terminal can buffer. Above the kernel's limit of 640 KiB
+/// (`TTYB_DEFAULT_MEM_LIMIT`).
 const TERMINAL_BYTES_MAX: usize = 1 << 20;
 
 /// Runs the command specified in the stream's first message.

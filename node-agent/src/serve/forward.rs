@@ -22,9 +22,11 @@ use crate::instance::live_container;
 use crate::machine::Machine;
 use crate::rpc::{self, ResponseSender, ResponseStream};
 
-/// Timeout for connecting to a task's port.
+/// Timeout for connecting to a task's port. Allows for at least two lost SYNs: Linux repeats the
+/// first after a second, and the next within two more.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum payload size of one port-forwarding message.
+/// Maximum payload size of one port-forwarding message. Larger messages would cost less per byte,
+/// but each connection holds a buffer.
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// Forwards a TCP connection to the task and port specified in the stream's first message.

@@ -31,7 +31,8 @@ use crate::rpc::{self, ResponseSender, ResponseStream};
 /// Maximum number of container log entries per gRPC message. An entry has up to 16 KiB, and a
 /// message may have 4 MiB.
 const MAX_BATCH_ENTRIES: usize = 128;
-/// Polling interval when following a log.
+/// Polling interval when following a log. Looks immediate to a person, and less would cost each
+/// follower more CPU time.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A position that no log reaches, for reading all that a log has.
 const END_OF_LOG: u64 = u64::MAX;

@@ -29,6 +29,7 @@ use crate::machine::{Machine, private_dir};
 /// hold it.
 const WRAPPER: &str =
     r#"sh -c "$0" </dev/null >>"$1.log" 2>&1; echo $? >"$1.new" && mv "$1.new" "$1.status""#;
+/// Enough for a command's last error, and few because they go into the replicated state.
 const LOG_TAIL_LINES: usize = 5;
 
 /// One attempt to run a job's command.

@@ -20,7 +20,8 @@ use crate::machine::Machine;
 use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
 use crate::storage::images::{self, ProgressTracker, registry};
 
-/// Interval between progress updates during a container image pull or push.
+/// Interval between progress updates during a container image pull or push. Often enough for a
+/// smooth progress bar.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 impl NodeImageService for AgentService {

@@ -27,7 +27,8 @@ use crate::handle::{NodeHandle, publish};
 use crate::machine::Machine;
 use crate::storage::pending_imports::PendingImports;
 
-/// Delay before retrying a failed image fetch, removal or garbage collection.
+/// Delay before retrying a failed image fetch, removal or garbage collection. Balances how long a
+/// task waits for its image against the load on a failing peer or disk.
 const IMAGE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Shared handle to the container images on this node. Cheap to clone.

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// How long an imported container image or checkpoint is protected from garbage collection while it
-/// waits to be recorded in the Raft log.
+/// waits to be recorded in the Raft log. Far longer than a scheduler retries that write
+/// (`LEADER_RETRY_TIMEOUT`).
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Names of recently imported container images or checkpoints, each with the time until which it is

@@ -29,10 +29,12 @@ use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use crate::storage::volumes::is_in_transfer;
 
-/// Timeout for fetching a secret or config from one scheduler.
+/// Timeout for fetching a secret or config from one scheduler. Longer than an election, but a dead
+/// scheduler delays a task's start by this much.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum interval between checks for outdated secret and config files that have
-/// `onChange: update`.
+/// Maximum interval between checks for outdated secret and config files that have `onChange:
+/// update`. Changes trigger a check anyway, so this mainly sets how soon a failed update is
+/// retried.
 const UPDATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Fetches and stores the secrets and configs of this node's containers. Cheap to clone.

@@ -58,7 +58,8 @@ pub(crate) type TreeChecksums = BTreeMap<String, dray_migration::Checksums>;
 /// What the source has cached of each of a task's volumes.
 pub(crate) type PageCache = BTreeMap<String, dray_volume::CachedFiles>;
 
-/// The source leaves out a larger [`PageCache`].
+/// The source leaves out a larger [`PageCache`]. Four times what one volume's listing may take
+/// (`LISTING_BYTES_MAX`).
 pub(crate) const PAGE_CACHE_BYTES_MAX: u64 = 16 << 20;
 
 /// Name of the migration archive that holds the [`TaskMetadata`]. It is the first archive sent

@@ -14,9 +14,11 @@ use super::CHUNK_BYTES;
 
 /// End of the user address space on x86-64 without five-level paging.
 const ADDRESS_MAX: u64 = 1 << 47;
-/// The fastest positive zstd compression level.
+/// The fastest positive zstd compression level. Compression only pays while it is faster than the
+/// link.
 const ZSTD_LEVEL: i32 = 1;
-/// Minimum data size for compression, in bytes.
+/// Minimum data size for compression, in bytes. Less than a page would save too little to pay for
+/// the call.
 const COMPRESS_BYTES_MIN: usize = 4096;
 
 /// A set of memory pages of one process.

@@ -23,7 +23,9 @@ use super::coding::{self, Pages};
 use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, PRE_RESTORE_ARCHIVE, STREAM_QUEUE_CAPACITY};
 use crate::transfer::clock::micros;
 
-/// Minimum number of bytes sent for one measurement of the bandwidth to a migration's target.
+/// Minimum number of bytes sent for one measurement of the bandwidth to a migration's target. About
+/// as much as Linux lets a TCP send buffer grow to, which hides the link's speed from a smaller
+/// sample.
 pub(super) const SAMPLE_BYTES: u64 = 4 << 20;
 
 /// Data or a control message that is queued to be sent to a migration's target.

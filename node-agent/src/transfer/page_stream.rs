@@ -30,7 +30,8 @@ use super::CHUNK_BYTES;
 use super::coding::{Pages, pack, unpack};
 use super::outbox::{Outbox, SAMPLE_BYTES};
 
-/// How long the other node may be silent, or accept nothing.
+/// How long the other node may be silent, or accept nothing. Outlasts several TCP retransmissions
+/// and a busy node's pauses.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 const END_OF_SERIES: u32 = 0;

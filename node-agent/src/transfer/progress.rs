@@ -10,7 +10,8 @@ use tokio::sync::watch;
 
 use super::Outbox;
 
-/// After this long, a round says more about the rate than those before it.
+/// After this long, a round says more about the rate than those before it. With less, the rate that
+/// the user sees would jump around.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(2);
 
 /// Progress of all migrations to and from this node. Cheap to clone.

@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use crate::rate::{rate, transfer_time};
 
-/// Rate of reading and comparing files assumed until the first measurement, in bytes per second.
+/// Rate of reading and comparing files assumed until the first measurement, in bytes per second. A
+/// guess for files in the page cache.
 const ASSUMED_READ_RATE: u64 = 1_000_000_000;
 
-/// Minimum size of a meaningful throughput sample.
+/// Minimum size of a meaningful throughput sample. About a millisecond at `ASSUMED_BANDWIDTH`. In a
+/// smaller one, fixed costs dominate.
 const SAMPLE_BYTES_MIN: u64 = 128 << 10;
 
 /// Measurements from the latest pre-copy round and the scan for changed memory and files after it.

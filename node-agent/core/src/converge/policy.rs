@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use crate::rate::transfer_time;
 
-/// Bounds on how long before the scheduler's deadline the source node cancels a migration that
-/// hasn't converged.
+/// The least time before the scheduler's deadline at which the source cancels a migration that
+/// hasn't converged. Generous for the report to reach the leader, so that the user gets the
+/// source's reason.
 const MIN_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
+/// The most time before the scheduler's deadline at which the source cancels. More would only take
+/// time from pre-copy.
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 /// Number of pieces of migration data that may still have to enter a full send queue before a
-/// cancellation takes effect.
+/// cancellation takes effect. As many as the agent's `ENCODER_QUEUE_CAPACITY`.
 const DEADLINE_MARGIN_ITEMS: u64 = 4;
 
 /// The pre-copy settings of a workload's migration policy.

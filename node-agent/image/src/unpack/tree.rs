@@ -29,7 +29,7 @@ pub(super) const IMPLIED: &str = "trusted.dray.implied";
 pub(super) const HAS_IMPLIED: &str = "trusted.dray.implies";
 const IMPLIED_MODE: u32 = 0o755;
 /// Maximum attempts at `openat2`, which fails with `EAGAIN` when a concurrent rename anywhere may
-/// have affected its `..` checks.
+/// have affected its `..` checks. The window is microseconds, so this many is generous.
 const MAX_RESOLVE_TRIES: usize = 64;
 
 /// The root directory of a container image layer that is being unpacked.

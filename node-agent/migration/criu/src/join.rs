@@ -31,7 +31,8 @@ use nix::unistd::Pid;
 
 use crate::SharedNamespaces;
 
-/// Timeout for the thread that ptraces CRIU to report a step that should already be complete.
+/// Timeout for the thread that ptraces CRIU to report a step that should already be complete. Only
+/// meant to end a hang.
 const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Length of the x86-64 `syscall` instruction.

@@ -5,7 +5,8 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 
-/// Number of CRIU log lines included in an error.
+/// Number of CRIU log lines included in an error. Enough for the cause and the failures that follow
+/// from it, and few enough to read.
 const TAIL_LINES: usize = 12;
 
 /// Harmless lines that CRIU logs even on success, which are left out of errors: the open file limit

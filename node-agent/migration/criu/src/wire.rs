@@ -13,11 +13,12 @@ use std::path::Path;
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 use thiserror::Error;
 
-/// Size limit for a CRIU image file that is read for validation before a restore.
+/// Size limit for a CRIU image file that is read for validation before a restore. Bounds what a
+/// malicious source makes the target allocate, and is far above a real image without pages.
 pub const IMAGE_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum number of fields in one protobuf message. Bounds memory use, because a parsed field is
-/// larger than its encoding.
+/// larger than its encoding. Far above the 65,530 mappings that Linux allows a process by default.
 const FIELDS_MAX: usize = 1 << 20;
 
 /// An error parsing a protobuf message in a CRIU image.

@@ -18,7 +18,8 @@ use crate::record::BLOCK_BYTES;
 /// little extra traffic.
 const BLOCK_BYTES_MIN: u64 = 16 << 10;
 
-/// Approximate number of checksummed blocks per file. Larger files get larger blocks.
+/// Approximate number of checksummed blocks per file. Larger files get larger blocks. More would
+/// resend less for each change, but the checksums take memory.
 const BLOCKS_PER_FILE: u64 = 16 << 10;
 
 /// The block checksums of one file. Takes 24 bytes of memory per non-hole block, at most 0.2% of

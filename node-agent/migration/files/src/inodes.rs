@@ -28,7 +28,8 @@ use crate::record::{Entry, path_of};
 use crate::root::{TreeRoot, names};
 use crate::scan::{entry_from_stat, kind_of};
 
-/// The highest inode number that a tmpfs is counted up to. A number takes 2 to 8 µs.
+/// The highest inode number that a tmpfs is counted up to. A number takes 2 to 8 µs. So counting
+/// takes at most about half a minute.
 pub const TMPFS_INODE_MAX: u64 = 4 << 20;
 
 /// The kernel's memory for an inode of a tmpfs.
@@ -39,8 +40,10 @@ static STAGING_DIR: LazyLock<String> =
     LazyLock::new(|| format!(".dray-{:x}", RandomState::new().hash_one(0)));
 
 /// How often, and at which interval, ext4 is asked for a number. It frees a deleted file's only
-/// after writeback, or a child process between fork and exec, has let go of the file.
+/// after writeback, or a child process between fork and exec, has let go of the file. Together,
+/// they wait for a second.
 const GOAL_ATTEMPTS: usize = 100;
+/// Short, because a fork's exec takes only milliseconds, and the task may be frozen.
 const GOAL_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// How the receiver creates and removes inodes.

@@ -21,7 +21,8 @@ use thiserror::Error;
 /// Version of the file transfer stream format.
 pub(super) const FORMAT: u32 = 3;
 
-/// Maximum size of a block of file data in the file transfer stream.
+/// Maximum size of a block of file data in the file transfer stream. Large enough that the frames
+/// cost little, and well within `PAYLOAD_BYTES_MAX`.
 pub(super) const BLOCK_BYTES: usize = 256 << 10;
 
 /// Maximum path length (`PATH_MAX` without the trailing NUL).

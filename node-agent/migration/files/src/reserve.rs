@@ -22,7 +22,8 @@ use crate::scan::entry_from_stat;
 use crate::stamp::ctime_of;
 use crate::tree::PathUsage;
 
-/// How often a running container's tmpfs is scanned at most, while each scan sees it change.
+/// How often a running container's tmpfs is scanned at most, while each scan sees it change. Enough
+/// to hit a quiet moment, but a tmpfs that always changes gets all of them.
 const SCANS_MAX: usize = 8;
 
 /// The inodes that the target has created.

@@ -43,7 +43,8 @@ use crate::suspects::Suspects;
 use crate::tree::{PathUsage, TreeModel};
 use crate::{FileReadStats, FileRoundStats, PendingFileChanges};
 
-/// How long after a change a file's timestamps become reliable for change detection.
+/// How long after a change a file's timestamps become reliable for change detection. Far above the
+/// kernel's tick, by which timestamps advance.
 const SETTLE_SECONDS: i64 = 1;
 
 /// Whether the container can still write to a directory tree while it is being sent.

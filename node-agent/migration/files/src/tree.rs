@@ -20,10 +20,12 @@ use crate::record::{Entry, EntryKind};
 use crate::root::{joined, parent};
 
 /// Maximum number of paths in a transferred directory tree. Each takes about 300 bytes of memory.
+/// So a hostile tree takes at most about 2.5 GB.
 pub(super) const NAMES_MAX: usize = 8 << 20;
 
 /// Maximum total length of all paths in a transferred directory tree. During a scan, the sender
-/// holds several copies of some paths in memory.
+/// holds several copies of some paths in memory. This allows 32 bytes for each of [`NAMES_MAX`]
+/// paths.
 pub(super) const PATHS_BYTES_MAX: usize = 256 << 20;
 
 /// The number and total length of a directory tree's paths, for enforcing limits.
@@ -257,7 +259,9 @@ impl TreeModel {
 impl Drop for TreeModel {
     /// A transfer ends in the freeze, where freeing a large model would take a CPU for too long.
     fn drop(&mut self) {
+        /// Freeing fewer names costs about as little as starting a thread.
         const LARGE: usize = 1000;
+        /// Longer than most freezes.
         const DELAY: Duration = Duration::from_secs(1);
 
         if self.names.len() > LARGE {

@@ -29,7 +29,7 @@ const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 /// Tells the stub's directories from an empty `/proc` of the application.
 const STUB_MARK: Mode = Mode::SVTX;
 /// Maximum number of the links of an earlier dump that are examined. The container can add any
-/// number.
+/// number. Far more than a dump leaves.
 const STALE_LINKS_MAX: usize = 4096;
 
 /// Returns the root directory of a chrooted process if it can't take the stub. It must be in the

@@ -61,7 +61,8 @@ pub fn is_lucene_lock(path: &Path) -> bool {
 }
 
 /// Maximum number of file locks recorded in a dump. Each duplicate of a descriptor lists all its
-/// locks again, so a container could otherwise inflate the list cheaply.
+/// locks again, so a container could otherwise inflate the list cheaply. Far more than a database
+/// holds.
 const LOCKS_MAX: usize = 1 << 18;
 
 /// An error recording or restoring a container's file locks.

@@ -24,7 +24,8 @@ use dray_process::sys::ptrace::{self, ResumeMode, StopReason};
 use dray_process::vmas;
 use procfs::process::Process;
 
-/// How long a thread runs between two interruptions.
+/// How long a thread runs between two interruptions. Far longer than a call into the vDSO, yet the
+/// task hardly advances.
 const RUN_DURATION: Duration = Duration::from_micros(20);
 
 /// How much of a stack is searched while the dump waits. Most handlers fit into `SIGSTKSZ`.

@@ -21,13 +21,14 @@ use procfs::process::{Process, Task};
 use crate::vdso::{self, VdsoThread};
 
 /// How long to wait for vfork children to call execve(2) before a dump. After that, the container
-/// stays frozen even with a vfork(2) in progress.
+/// stays frozen even with a vfork(2) in progress. Far longer than a child needs to get there, but
+/// the task's clients wait meanwhile.
 const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long threads get to leave the vDSO. Only those that spin on the clock, on busy CPUs, need
 /// more than milliseconds.
 const VDSO_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the container is thawed at a time, so that pending vfork(2) calls can finish before a
-/// dump.
+/// dump. Time for a child to be scheduled, but not for the task to start many more.
 const THAW_DURATION: Duration = Duration::from_millis(2);
 
 /// Freezes a container for a dump, waiting for pending vfork(2) calls to finish. An already frozen

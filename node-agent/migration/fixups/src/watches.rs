@@ -21,7 +21,8 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 /// Maximum total size of the directory paths queued in the search for inotify-watched files. Bounds
-/// memory use, because a container can have any number of directories.
+/// memory use, because a container can have any number of directories. Fits hundreds of thousands
+/// of paths.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
 /// How often a symlink is followed. openat2(2) fails with `EAGAIN` if anything on the machine is

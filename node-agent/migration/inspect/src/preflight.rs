@@ -57,9 +57,10 @@ pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 use thiserror::Error;
 
 /// Number of consecutive scans of a container that must find a migration blocker before it is
-/// reported.
+/// reported. More would overlook more short-lived states, but delay the report of a real blocker.
 const SCAN_COUNT: u32 = 4;
-/// Delay between consecutive scans of a container for migration blockers.
+/// Delay between consecutive scans of a container for migration blockers. Longer than a fork or a
+/// handshake lasts, while all [`SCAN_COUNT`] scans still seem immediate.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error that prevented a container from being inspected.

@@ -9,7 +9,8 @@ use dray_process::bounded::TEXT_BYTES_MAX;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, openat, readlinkat, statat};
 
-/// Read buffer size for files in `/proc`.
+/// Read buffer size for files in `/proc`. One page, which is what the kernel usually returns per
+/// read.
 const READ_BYTES: usize = 4096;
 
 /// Reads the mount table of a process's whole mount namespace.

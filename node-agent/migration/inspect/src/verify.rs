@@ -60,7 +60,7 @@ use crate::spec::{DumpSpec, RestoreSpec, TcpRestoreMode};
 use crate::validation::AddedRestriction;
 
 /// Maximum number of differences between the original and the restored container that an error
-/// message describes in detail.
+/// message describes in detail. Few, because one cause tends to produce many.
 const NAMED_DIFFERENCES_MAX: usize = 3;
 
 /// The reason why a restored container couldn't be verified.

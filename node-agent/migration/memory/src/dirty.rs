@@ -80,7 +80,7 @@ pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> 
 }
 
 /// The data from which on a file without a name is pre-copied. That takes a process on the target,
-/// and a few syscalls in the freeze.
+/// and a few syscalls in the freeze. A smaller file is cheap enough to copy during the freeze.
 pub const PRECOPIED_FILE_BYTES_MIN: u64 = 4 << 20;
 
 /// A container's mount points, each with whether the target recreates its files: those of the root

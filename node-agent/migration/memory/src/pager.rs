@@ -67,12 +67,13 @@ use thiserror::Error;
 use crate::dirty::process::container_pid;
 use crate::pages::{SealedStore, UnsealError};
 
-/// Maximum size of an encoded [`PagerReport`].
+/// Maximum size of an encoded [`PagerReport`]. One page, which fits any ordinary error message.
 const REPORT_BYTES_MAX: usize = 4096;
 
 /// Number of file descriptors that the pager (userfaultfd handler) leaves free for the container's
 /// shim, whose descriptor table it shares. The shim needs them to accept node agent connections,
-/// without which missing pages would never arrive.
+/// without which missing pages would never arrive. Twice the connections that the shim lets wait
+/// (`PEERS_MAX`).
 const SHIM_RESERVED_FDS: u64 = 64;
 
 /// A handle to a running pager, held by the process that started it. The pager is the process that

@@ -40,10 +40,12 @@ const ADDRESS_END: u64 = 1 << 47;
 
 /// The lowest number that stands for a memfd instead of a process. PIDs have at most 22 bits.
 pub const FIRST_MEMFD_NUMBER: u32 = 1 << 23;
-/// Maximum number of a container's memfds that are pre-copied as files.
+/// Maximum number of a container's memfds that are pre-copied as files. Few, because each takes a
+/// process on the target.
 pub const MEMFDS_MAX: usize = 16;
 
-/// Maximum number of processes whose memory pages one page store can hold.
+/// Maximum number of processes whose memory pages one page store can hold. Bounds what a malicious
+/// source can make the target track, at 16 times a container's `DEFAULT_PIDS_LIMIT`.
 const PROCESSES_MAX: usize = 1 << 16;
 
 /// Maximum number of address ranges excluded from the CRIU dump, summed over all processes. At this

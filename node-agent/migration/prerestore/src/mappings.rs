@@ -371,7 +371,8 @@ impl LateMemory {
     /// Reads the late mappings of a frozen process, with their private pages. `present` are all
     /// private pages that the process has.
     pub(crate) fn read(pid: i32, listing: &Listing, present: &Ranges) -> Result<Self> {
-        /// These pages aren't pre-copied, so they all add to the freeze time.
+        /// These pages aren't pre-copied, so they all add to the freeze time. This many take about
+        /// a quarter of a second at 1 Gbit/s.
         const BYTES_MAX: u64 = 32 << 20;
 
         let wanted: Ranges =

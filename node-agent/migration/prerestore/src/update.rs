@@ -89,6 +89,7 @@ impl Update {
 
     /// Drops any number of pages.
     pub(crate) fn discards(owner: u32, pages: &Ranges) -> Vec<Self> {
+        /// Keeps each update far below `LAYOUT_BYTES_MAX`.
         const SPANS_MAX: usize = 16 << 10;
 
         let spans: Vec<_> = pages.iter().collect();

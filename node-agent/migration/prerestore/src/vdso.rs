@@ -28,9 +28,11 @@ use crate::process::auxiliary_vector;
 use crate::script::{Script, Step, call};
 use crate::x86_64::{GETRANDOM_CODE, jump_target, jump_to};
 
-/// A vDSO has two pages today.
+/// A vDSO has two pages today. This leaves a wide margin, and bounds what is read from an untrusted
+/// source.
 const IMAGE_BYTES_MAX: u64 = 64 << 10;
-/// Ends a search through proxies that a task has made into a cycle.
+/// Ends a search through proxies that a task has made into a cycle. Far more than the kernel
+/// changes that a task is expected to live through.
 const PROXIES_MAX: usize = 64;
 /// Far from where the kernel puts programs, libraries and stacks.
 const UNUSED_ADDRESSES: u64 = 0x6000_0000_0000;

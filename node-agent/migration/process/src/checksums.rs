@@ -18,12 +18,15 @@ use twox_hash::XxHash3_64;
 
 use crate::ranges::PAGE;
 
-/// Granularity at which a checksum mismatch is located.
+/// Granularity at which a checksum mismatch is located. Smaller regions locate it better, but each
+/// takes an entry.
 const REGION_BYTES: u64 = 1 << 20;
 /// Maximum total number of checksummed items (such as files) and 1 MiB regions. The container
-/// controls their number, and the node agent holds them in memory.
+/// controls their number, and the node agent holds them in memory. Allows for 4 TiB, or four
+/// million files.
 const ENTRIES_MAX: usize = 4 << 20;
-/// Maximum number of checksum mismatches listed in an error message.
+/// Maximum number of checksum mismatches listed in an error message. Few, because one cause tends
+/// to produce many.
 const NAMED_DIFFERENCES_MAX: usize = 3;
 
 /// Content checksums of named items, such as files or the memory of processes.

@@ -22,11 +22,12 @@ use thiserror::Error;
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Interval for repeating the freeze request. The v1 freezer can get stuck in `FREEZING` if a
-/// process forks meanwhile.
+/// process forks meanwhile. Several times a normal freeze, so that only a stuck one is repeated.
 const FREEZE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Time after which a v1 cgroup stuck in `FREEZING` is briefly thawed. This breaks a deadlock: a
-/// thread in execve(2) waits for its sibling threads to exit, which they cannot do while frozen.
+/// thread in execve(2) waits for its sibling threads to exit, which they cannot do while frozen. A
+/// tenth of [`FREEZE_TIMEOUT`]: far longer than a normal freeze, with time left to finish.
 const BRIEF_THAW_AFTER: Duration = Duration::from_millis(500);
 
 /// How long a stuck v1 cgroup stays thawed: enough for the sibling threads of an execve(2) caller
@@ -219,7 +220,8 @@ impl Freezer {
     }
 }
 
-/// Timeout for freezing a container's cgroup, which usually takes about a millisecond.
+/// Timeout for freezing a container's cgroup, which usually takes about a millisecond. Generous,
+/// because a process that waits for a slow disk can't be frozen.
 pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

@@ -52,7 +52,8 @@ pub use halt::{with_container_stopped, with_threads_stopped};
 pub use tracee::InjectionSession;
 
 /// Timeout for a running process to stop for ptrace, which usually takes 0.1 ms. A process waiting
-/// for disk I/O or for a vfork(2) child does not stop at all.
+/// for disk I/O or for a vfork(2) child does not stop at all. Several time slices on a busy node,
+/// but each such process delays the migration by this much.
 const RUNNING_STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Timeout for a restored process that has not run yet to stop for ptrace. It is generous because
@@ -61,7 +62,8 @@ const RUNNING_STOP_TIMEOUT: Duration = Duration::from_millis(200);
 pub const RESTORED_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a stopped tracee to enter an injected syscall, and again to exit it. It expires only
-/// if the tracee is frozen or its other threads interfere.
+/// if the tracee is frozen or its other threads interfere. So it is generous, and two fit well
+/// within `CHILD_REPLY_TIMEOUT`.
 const INJECTED_SYSCALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An error injecting syscalls into a process. Unless the process has exited, it resumes unchanged.

@@ -5,7 +5,7 @@
 pub const REPEAT: i64 = -514;
 
 /// The longest timeout that may start over. A caller with a longer one is better off with `EINTR`,
-/// after which it computes the remaining time.
+/// after which it computes the remaining time. The call then returns at most a second late.
 pub const REPEATED_TIMEOUT_MS_MAX: u32 = 1000;
 
 /// Whether a stopped thread's registers show an `epoll_wait` that has failed, and can be repeated.

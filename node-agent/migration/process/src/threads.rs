@@ -8,7 +8,8 @@ use std::thread::{self, JoinHandle};
 
 use rustix::process::{Pid, setpriority_process};
 
-/// Maximum number of threads that work on one container.
+/// Maximum number of threads that work on one container. More might shorten a large task's freeze,
+/// but take the CPUs of its neighbors.
 pub const THREADS_MAX: usize = 8;
 /// The nice value of threads that CRIU waits for. It leaves a tenth of a shared CPU to the rest of
 /// the agent.

@@ -14,7 +14,8 @@ use thiserror::Error;
 
 use crate::freezer::{Freezer, FreezerError};
 
-/// Interval between checks for outside processes that still ptrace the container.
+/// Interval between checks for outside processes that still ptrace the container. Short because the
+/// task stays frozen meanwhile, but each check reads `/proc`.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An error waiting for external tracers to detach. The container must not be thawed yet.

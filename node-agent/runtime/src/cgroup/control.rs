@@ -16,10 +16,12 @@ use thiserror::Error;
 
 use super::{Cgroup, CgroupVersion, Controller};
 
-/// Timeout for the kernel to freeze a cgroup, or to release one that is being removed.
+/// Timeout for the kernel to freeze a cgroup, or to release one that is being removed. Generous:
+/// either normally takes milliseconds, unless a process waits for a slow disk.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Polling interval while waiting for a cgroup to be removed.
+/// Polling interval while waiting for a cgroup to be removed. Short, because killed processes
+/// usually exit within milliseconds.
 const CGROUP_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// An error from a cgroup operation.

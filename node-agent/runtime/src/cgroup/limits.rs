@@ -29,13 +29,15 @@ const NO_LIMIT: i64 = -1;
 /// Minimum CPU quota that the kernel accepts, in microseconds.
 const QUOTA_MIN_US: u64 = 1_000;
 
-/// Shortest CPU quota period that [`CpuQuota::from_millis`] chooses, in microseconds.
+/// Shortest CPU quota period that [`CpuQuota::from_millis`] chooses, in microseconds. A shorter
+/// period makes a throttled task's pauses shorter, but costs the kernel more timers.
 const PERIOD_MIN_US: u64 = 20_000;
 
 /// Maximum CPU period that the kernel accepts, in microseconds.
 const PERIOD_MAX_US: u64 = 1_000_000;
 
-/// How long the kernel gets to free a cgroup's memory before its limit is lowered.
+/// How long the kernel gets to free a cgroup's memory before its limit is lowered. Time to write
+/// back dirty pages, but the caller waits meanwhile.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 /// A judgment: each attempt makes the kernel reclaim, and the limit stays raised until one
 /// succeeds.

@@ -121,7 +121,7 @@ impl Cgroup {
     pub fn has_reached_memory_limit(&self) -> Result<bool, CgroupError> {
         /// How far below the memory limit peak usage may be and still count as having reached it.
         /// The kernel charges memory in batches, so an allocation can fail before the limit is used
-        /// up.
+        /// up. This is eight batches of 64 pages.
         const SLACK_BYTES: u64 = 2 << 20;
 
         let Some(Hierarchy { version, dir, .. }) = self.hierarchy(Controller::Memory) else {

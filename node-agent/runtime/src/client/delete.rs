@@ -14,7 +14,7 @@ use crate::pidfd::ProcessHandle;
 use crate::protocol::ShimRequest;
 use crate::removal::remove_tree;
 
-/// Timeout for a container's shim to exit when the container is deleted.
+/// Timeout for a container's shim to exit when the container is deleted. Only meant to end a hang.
 const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error from deleting a container. [`Runtime::delete`] can be retried.

@@ -32,7 +32,8 @@ use crate::state::exit_of;
 use crate::sys::{close_all_but, default_signal_actions, send_signal, take_stdin};
 use crate::terminal::{connect_stdio, connect_terminal, open_terminal};
 
-/// Timeout for an exec command to exit after it has been killed.
+/// Timeout for an exec command to exit after it has been killed. A killed process exits at once
+/// unless it waits for a disk, and then more wouldn't help.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Entry point of the helper process that runs a command in a container. Its stdin is the control

@@ -7,7 +7,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 
 use thiserror::Error;
 
-/// Maximum number of bytes read from `/etc/passwd` or `/etc/group`.
+/// Maximum number of bytes read from `/etc/passwd` or `/etc/group`. The image chooses their size.
+/// This fits tens of thousands of accounts.
 const USERS_BYTES_MAX: u64 = 4 << 20;
 
 /// User, groups and home directory of a process.

@@ -11,7 +11,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 
-/// Maximum output buffered for one attached client.
+/// Maximum output buffered for one attached client. Balances the burst that a slow client survives
+/// against the node's memory.
 const BACKLOG_BYTES: usize = 4 << 20;
 
 /// A packet that a container's shim sends to a client that is attached to the container's output.

@@ -23,7 +23,8 @@ use crate::rootfs::{self, MountAction, MountStep};
 use crate::state::ExternalMount;
 
 /// Timeout for each setup step of a container's init process, which reads the container image's
-/// files from a possibly slow disk.
+/// files from a possibly slow disk. Generous, but below the agent's `SHIM_REPLY_TIMEOUT`, so that
+/// the shim's error comes first.
 const INIT_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A container's init process that is set up and waiting for the request to start.

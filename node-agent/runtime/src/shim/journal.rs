@@ -10,9 +10,11 @@ use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// How long the shim may spend on one batch of output.
+/// How long the shim may spend on one batch of output. More would lose fewer lines to a slow
+/// journald, but the shim answers no request meanwhile.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(50);
-/// How long journald is left alone after a failure.
+/// How long journald is left alone after a failure. Twenty times [`BATCH_TIME_MAX`], so that a
+/// stuck journald takes little of the shim's time.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PRIORITY_ERROR: &[u8] = b"3";
 const PRIORITY_WARNING: &[u8] = b"4";

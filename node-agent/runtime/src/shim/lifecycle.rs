@@ -15,10 +15,11 @@ use crate::state::{ContainerExit, ContainerPhase, exit_of, sync_state};
 use crate::sys::set_link;
 
 /// Delay before a container's exit state is synced to disk. A power failure within this window can
-/// lose it.
+/// lose it. Long enough for the agent to delete a finished container first, which saves the sync.
 const EXIT_SYNC_DELAY: Duration = Duration::from_millis(20);
 
-/// Interval between attempts to freeze a container whose lease has expired.
+/// Interval between attempts to freeze a container whose lease has expired. Far below the seconds
+/// between a lease's expiry and the node's loss, after which the task may start elsewhere.
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Shim {

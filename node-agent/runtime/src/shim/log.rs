@@ -23,7 +23,8 @@ use serde::Serialize;
 use super::journal::Journal;
 use crate::bundle::LogLimits;
 
-/// Maximum text length of a log record. Longer lines are split into several records.
+/// Maximum text length of a log record. Longer lines are split into several records. Docker and
+/// containerd split at the same length.
 pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// Lists the log files in `dir`, keyed by starting offset. Empty if the directory does not exist.

@@ -11,7 +11,8 @@ use ipnet::Ipv4Net;
 use crate::machine::Machine;
 use crate::rpc::ask_leader_silence;
 
-/// The overlay has failed if this many live peers, or all, don't answer through it.
+/// The overlay has failed if this many live peers, or all, don't answer through it. With fewer, the
+/// fault could as well be the peers'.
 const UNREACHABLE_PEERS_FOR_FAILURE: usize = 3;
 /// Stands for the outside if the node has no peers (RFC 5737). No probe leaves the machine.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 77);

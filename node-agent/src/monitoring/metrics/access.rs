@@ -20,12 +20,14 @@ use super::Refusal;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
 
-/// How long a credential is accepted without asking again.
+/// How long a credential is accepted without asking again. Balances how long a revoked one works
+/// against the calls that all nodes make to the schedulers.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long each scheduler gets to answer. Five of them in turn fit into Prometheus' default
 /// timeout of ten seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The least time between two checks of unknown tokens.
+/// The least time between two checks of unknown tokens. Anybody can send them, so this limits a
+/// node to ten calls to the schedulers per second.
 const STRANGER_DELAY: Duration = Duration::from_millis(100);
 /// Bounds the cache of accepted credentials. A judgment: far more than the scrapers of a cluster.
 const ACCEPTED_MAX: usize = 64;

@@ -26,13 +26,15 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Timeout for one upstream resolver. Clients typically give up after five seconds.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for an upstream resolver whose previous query timed out. It is still tried, because it
-/// may answer other queries.
+/// may answer other queries. Enough for a resolver that works again, while a dead one delays each
+/// query only a little.
 const UNRESPONSIVE_UPSTREAM_TIMEOUT: Duration = Duration::from_millis(300);
-/// Number of DNS responses cached per upstream resolver.
+/// Number of DNS responses cached per upstream resolver. Enough for the names that a node's tasks
+/// keep using, in a few megabytes.
 const CACHE_SIZE: u64 = 4096;
 
 /// Maximum number of concurrent forwarded queries per container. Further queries are refused, so
-/// one container can't starve the others.
+/// one container can't starve the others. Near dnsmasq's default of 150 for all clients.
 const MAX_QUERIES_PER_CLIENT: usize = 100;
 
 /// Forwards DNS queries to the node's upstream resolvers.

@@ -13,7 +13,8 @@ use dray_model::assignment::Assignment;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 
 /// The node stops tracking the location of a remote IP address after nothing has been sent to it
-/// for this long.
+/// for this long. Balances the updates for unused addresses against the lookup that delays the next
+/// packet.
 const ENDPOINT_IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The location of an overlay IP address.

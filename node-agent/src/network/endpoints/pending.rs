@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// How long an address lookup stays pending. ARP gives up after three seconds.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum total size of the packets that are waiting for an address lookup, in bytes. Further
-/// packets are dropped, and their senders retransmit them.
+/// packets are dropped, and their senders retransmit them. Fits thousands of first packets.
 const MAX_PENDING_BYTES: usize = 4 << 20;
 
 /// The kernel's lookups that are waiting for a scheduler to report which node hosts an IP address,

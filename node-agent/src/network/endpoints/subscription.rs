@@ -22,11 +22,14 @@ use tonic::Code;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
 
-/// Timeout for a scheduler to accept the subscription to endpoint locations.
+/// Timeout for a scheduler to accept the subscription to endpoint locations. Below
+/// `LOOKUP_TIMEOUT`, so that a waiting lookup can still reach the next scheduler.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delays after rounds in which all schedulers have failed.
+/// The delays after rounds in which all schedulers have failed. Short at first, for an election,
+/// and at most a default heartbeat interval during an outage.
 const ROUND_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1));
-/// Maximum number of subscription changes queued for the scheduler.
+/// Maximum number of subscription changes queued for the scheduler. Bounds memory if the scheduler
+/// stops reading.
 const REQUEST_QUEUE_CAPACITY: usize = 64;
 
 /// An event on the endpoint subscription stream.

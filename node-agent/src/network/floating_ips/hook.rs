@@ -22,7 +22,8 @@ use crate::files::{read_json, write_json};
 /// may be slow, but a stuck call holds up the other addresses.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an address stays acquired after its task has left. The node forwards meanwhile, so that
-/// a route isn't withdrawn before the next node has announced its own.
+/// a route isn't withdrawn before the next node has announced its own. Time for that node's hook to
+/// run.
 const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
 /// Calls the hook, if one is configured, whenever this node gains or loses a floating IP. Runs for

@@ -21,7 +21,8 @@ use crate::machine::Machine;
 /// ext4 keeps a file's extended attributes in one block, and some in its inode.
 const ATTRIBUTE_BYTES_MAX: usize = 8 << 10;
 
-/// A process maps a few hundred files.
+/// A process maps a few hundred files. So this fits dozens of different programs, and bounds what a
+/// malicious source can make the target hold.
 const PATHS_MAX: usize = 16 << 10;
 
 pub(super) struct PinnedPaths<'a> {

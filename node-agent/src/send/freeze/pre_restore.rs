@@ -15,7 +15,7 @@ use crate::send::engine::{Engine, PreRestoreEngine};
 use crate::send::frozen::HeldProcesses;
 
 /// How many locks fit into a request to the target's shim, which takes them once the original is
-/// dead.
+/// dead. This allows 256 bytes of the protocol's `MESSAGE_BYTES_MAX` for each.
 const HANDED_OVER_LOCKS_MAX: usize = 256;
 
 pub(super) struct Stopped {

@@ -8,7 +8,8 @@ use dray_proto::v1::Stream;
 
 use super::files::LogEntry;
 
-/// Maximum number of lines returned for `--tail`.
+/// Maximum number of lines returned for `--tail`. Bounds the agent's memory. Far more than a person
+/// reads.
 const TAIL_LINES_MAX: u64 = 100_000;
 
 /// Selects container log lines by `--since` and `--tail`. It is fed all entries of a log in order,

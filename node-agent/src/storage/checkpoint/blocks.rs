@@ -9,10 +9,11 @@ use dray_proto::internal::BlockRun;
 use fastcdc::v2020::FastCDC;
 use ring::digest::{SHA256, digest};
 
-/// Size of the blocks into which checkpointed memory is split for deduplication, in bytes.
+/// Size of the blocks into which checkpointed memory is split for deduplication, in bytes. One
+/// page, the unit in which memory changes and moves.
 const MEMORY_BLOCK_BYTES: usize = 4096;
 /// Minimum, average and maximum size of the blocks into which a checkpoint's file archives are
-/// split for deduplication, in bytes.
+/// split for deduplication, in bytes. Smaller blocks find more duplicates, but enlarge the index.
 const ARCHIVE_BLOCK_BYTES: (usize, usize, usize) = (4 << 10, 16 << 10, 64 << 10);
 
 /// Content hash that identifies a block of checkpoint data: the first half of its SHA-256.

@@ -20,11 +20,14 @@ use serde::{Deserialize, Serialize};
 pub(super) const MAGIC: &[u8; 8] = b"DRAYCKPT";
 /// The checkpoint file format version that this agent writes, and the only one that it reads.
 pub(super) const VERSION: u32 = 4;
-/// Maximum content size of a section of a checkpoint file, in bytes.
+/// Maximum content size of a section of a checkpoint file, in bytes. Bounds what a corrupt length
+/// makes a reader allocate, far above [`BLOCK_SECTION_BYTES_MAX`].
 pub(super) const SECTION_MAX: usize = 64 << 20;
-/// Maximum uncompressed size of the data blocks in one section of a checkpoint file, in bytes.
+/// Maximum uncompressed size of the data blocks in one section of a checkpoint file, in bytes. Four
+/// times the writer's `BLOCK_SECTION_BYTES_TARGET`, which a section may exceed by a block.
 pub(super) const BLOCK_SECTION_BYTES_MAX: usize = 4 << 20;
-/// The fastest positive zstd compression level.
+/// The fastest positive zstd compression level. Higher ones would make smaller files, but take more
+/// CPU time from tasks.
 pub(super) const ZSTD_LEVEL: i32 = 1;
 
 /// The type of a section in a checkpoint file.

@@ -23,6 +23,7 @@ use super::format::{
 use crate::transfer::CHUNK_BYTES;
 
 /// Number of a checkpoint's decompressed data sections to cache: 16 MiB at the usual section size.
+/// Balances that memory against decompressing a section again for a repeated block.
 const CACHED_SECTIONS: usize = 16;
 
 /// One validated file of a checkpoint chain (a checkpoint and the earlier ones that it builds on).

@@ -20,7 +20,8 @@ use super::store::{CheckpointStore, create_private_file, digest_file};
 use crate::handle::publish;
 use crate::rpc;
 
-/// Delay before a failed download or removal of a checkpoint file is retried.
+/// Delay before a failed download or removal of a checkpoint file is retried. Balances how long a
+/// copy is missing against the load on a failing peer or disk.
 const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Fetches and removes checkpoint files to match the node's assignment (desired state). Runs until

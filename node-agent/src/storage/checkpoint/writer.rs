@@ -19,9 +19,11 @@ use super::reader::CheckpointChain;
 use super::store::create_private_file;
 
 /// Target size of a checkpoint file's section of data blocks, in bytes. Blocks are never split, so
-/// a section may be slightly larger.
+/// a section may be slightly larger. Larger sections compress better, but reading one block
+/// decompresses all of them.
 const BLOCK_SECTION_BYTES_TARGET: usize = 1 << 20;
 /// Target size of a checkpoint file's recipe section (the migration messages to replay), in bytes.
+/// Large enough to compress well, and small enough to hold in memory.
 const RECIPE_SECTION_BYTES_TARGET: usize = 256 << 10;
 /// Number of data blocks per index section of a checkpoint file. Their hashes take 1 MiB.
 pub(super) const INDEX_BLOCKS: usize = 64 << 10;

@@ -30,7 +30,8 @@ use crate::rpc::remote_error;
 /// A judgment, near Docker's default of 3: it hides a registry's latency, and more would only share
 /// the same link and disk.
 const MAX_PARALLEL_LAYERS: usize = 4;
-/// Maximum number of a layer's chunks buffered between the download and the disk.
+/// Maximum number of a layer's chunks buffered between the download and the disk. Enough to overlap
+/// the two, and more would only take memory.
 const MAX_BUFFERED_CHUNKS: usize = 16;
 const FREE_SPACE_HINT: &str = "free up disk space, for example with `clusterctl image prune`";
 

@@ -16,8 +16,10 @@ use super::{GcGuard, Images, report_stored_images};
 
 /// Grace period for an image pulled by digest. The cluster keeps such an image only while a
 /// workload uses it, and `clusterctl apply` may pull more images before it creates the workload.
+/// Generous for those pulls, since waiting only costs disk space.
 const UNUSED_DIGEST_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Timeout for listing a repository's tags to suggest similar ones in a "tag not found" error.
+/// Timeout for listing a repository's tags to suggest similar ones in a "tag not found" error. Time
+/// for several pages, but the error waits for it.
 const TAG_SUGGESTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A parsed and validated request to pull a container image.

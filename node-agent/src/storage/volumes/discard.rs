@@ -14,7 +14,8 @@ use crate::handle::{NodeHandle, publish};
 use crate::instance::{discard, local_volume};
 use crate::machine::Machine;
 
-/// Delay before retrying a failed volume deletion.
+/// Delay before retrying a failed volume deletion. The volume is usually busy only briefly, and the
+/// scheduler already counts its space as free.
 const DISCARD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The outcome of one pass over the discarded volumes.

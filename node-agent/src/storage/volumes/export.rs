@@ -33,8 +33,10 @@ use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from
 const MAGIC: [u8; 16] = *b"dray volumes v1\n";
 
 /// How long a volume export waits for a migration or checkpoint of the volume's task to finish. The
-/// client uses the same timeout.
+/// client uses the same timeout. Longer than the largest migrations in docs/measured.md, but the
+/// user waits meanwhile.
 const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Small beside an export, so that polling adds little to it.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Held while an import creates its directories or completes its volumes, because two attempts of

@@ -39,15 +39,18 @@ use crate::instance::{local_volume, volume_dir};
 use crate::machine::Machine;
 use crate::rpc;
 
-/// The shortest delay before a new connection to a replica's node.
+/// The shortest delay before a new connection to a replica's node. Well below the shortest
+/// replication interval, yet the loop doesn't spin.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// The delays after consecutive failures to replicate.
+/// The delays after consecutive failures to replicate. They stay short, because the replica falls
+/// behind meanwhile.
 const FAILURE_BACKOFF: Backoff = Backoff::linear(RECONNECT_DELAY, Duration::from_secs(5));
 /// Number of consecutive volume replication failures before the error is reported to users. The
 /// first ones may only mean that the scheduler hasn't yet told the other node to store the replica.
 const FAILURES_TO_REPORT: u32 = 3;
 /// How often to check, while waiting for the next volume snapshot, that replication is still
-/// assigned and the volume is still available.
+/// assigned and the volume is still available. Balances how soon a change takes effect against the
+/// work of an idle node.
 const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where and how often to replicate one consistency group (all volumes of a task).

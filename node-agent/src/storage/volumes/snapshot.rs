@@ -31,10 +31,11 @@ use crate::machine::Machine;
 use crate::machine::volume_links::SenderGuard;
 
 /// A volume snapshot stops copying blocks in advance, and freezes the volumes, when at most this
-/// many dirty bytes remain.
+/// many dirty bytes remain. Half of [`SPOOL_MEMORY_BYTES`], so that the rest normally fits into
+/// memory.
 const PRECOPY_THRESHOLD_BYTES: u64 = 16 << 20;
 /// Maximum bytes of frozen volumes' blocks to buffer in memory. Beyond that, the buffer spills to a
-/// temporary file.
+/// temporary file. Balances the agent's memory against the disk writes that lengthen the freeze.
 const SPOOL_MEMORY_BYTES: usize = 32 << 20;
 /// Ends a volume snapshot stream. It is written after the last round of blocks, where the next
 /// volume index would be.

@@ -23,7 +23,8 @@ use super::VolumeService;
 use crate::instance::local_volume;
 use crate::machine::Machine;
 
-/// Interval between checks of the disk's free space.
+/// Interval between checks of the disk's free space. A check is cheap, and a fast disk fills by a
+/// gigabyte meanwhile.
 const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Measures the usage of the volumes in the given directories, skipping any that can't be read.

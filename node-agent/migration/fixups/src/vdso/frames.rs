@@ -20,7 +20,8 @@ const FPU_STATE: usize = 28;
 
 /// `__USER_CS`, the code segment of a 64-bit process.
 const CODE_SEGMENT: u64 = 0x33;
-/// The FPU state follows its frame, which tells the frame from a copy.
+/// The FPU state follows its frame, which tells the frame from a copy. The limit is above the size
+/// of a frame with its `siginfo` and padding.
 const FPU_STATE_DISTANCE_MAX: u64 = 1024;
 
 /// The state of the code that a signal has interrupted.

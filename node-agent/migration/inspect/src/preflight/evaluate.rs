@@ -17,7 +17,7 @@ use super::report::{Blocker, ProcessCondition, UnsupportedObject};
 mod conditions;
 
 /// Maximum size of a deleted file that can't be pre-copied, so that CRIU must copy it during the
-/// freeze.
+/// freeze. That takes about two seconds at 1 Gbit/s.
 const GHOST_FILE_BYTES_MAX: u64 = 256 << 20;
 /// Highest pseudoterminal index that CRIU supports.
 const TERMINAL_NUMBER_MAX: u64 = 1000;

@@ -24,7 +24,8 @@ mod budget;
 mod descriptor;
 mod memory;
 
-/// Maximum number of queued signals per user that still allows a migration.
+/// Maximum number of queued signals per user that still allows a migration. CRIU reads and queues
+/// them during the freeze. A working application has far fewer.
 pub(super) const QUEUED_SIGNALS_MAX: u64 = 10_000;
 /// Namespace types that all processes of a container must share.
 const SHARED_NAMESPACES: [&str; 7] = ["user", "net", "pid", "ipc", "uts", "cgroup", "time"];

@@ -9,11 +9,13 @@ use dray_process::kernel::{AioRequests, KernelThread};
 use super::facts::{self, Descriptor, ProcessFacts};
 use super::report::{Blocker, ProcessCondition};
 
-/// How long a container stays frozen for its AIO requests.
+/// How long a container stays frozen for its AIO requests. Far longer than a working disk takes,
+/// but the task's clients wait meanwhile.
 const AIO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Short, because the task is frozen meanwhile. A judgment: about one request to an SSD.
 const AIO_POLL_INTERVAL: Duration = Duration::from_micros(200);
-/// The size limit for a linkable `O_TMPFILE`, which the target copies during the freeze.
+/// The size limit for a linkable `O_TMPFILE`, which the target copies during the freeze. The same
+/// as for other deleted files (`GHOST_FILE_BYTES_MAX`).
 const TMPFILE_BYTES_MAX: u64 = 256 << 20;
 
 /// Waits until a frozen container has no AIO request in flight, or returns a blocker. CRIU would

@@ -306,14 +306,16 @@ pub enum TargetResource {
     RunDirectory,
 }
 
-/// How long a migration waits for most transient blockers.
+/// How long a migration waits for most transient blockers. Long enough for a short command or
+/// request to end, but a lasting blocker is reported this late.
 pub const TRANSIENT_BLOCKER_TIMEOUT: Duration = Duration::from_secs(15);
 /// `sshd` has no free descriptors until a client logs in, or its `LoginGraceTime` of two minutes is
 /// over.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(130);
 /// Up to which age a forked child is expected to exit, if the task's copy wouldn't fit with it.
+/// Long enough for a database's background save, while an older child is probably a worker.
 pub(super) const FORK_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum number of blockers that a message describes.
+/// Maximum number of blockers that a message describes. Few, because each takes a sentence or two.
 const DESCRIBED_BLOCKERS_MAX: usize = 3;
 
 /// Describes the first few blockers on one line, and counts the rest.

@@ -17,7 +17,8 @@ use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
 
 /// Time limit for each phase of reading a frozen container's state from the kernel. The container
-/// controls how much there is to read and stays frozen throughout.
+/// controls how much there is to read and stays frozen throughout. Generous: it normally takes
+/// milliseconds (docs/measured.md).
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The overflow ID that the kernel shows for a UID or GID that isn't mapped in the container.

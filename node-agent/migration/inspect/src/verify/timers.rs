@@ -20,7 +20,8 @@ use super::snapshot::{Fact, FactSubject, Snapshot};
 const REPEATING: &str = "repeating";
 const DISARMED: &str = "disarmed";
 
-/// Maximum delay between a timer's deadline and the expiration becoming readable.
+/// Maximum delay between a timer's deadline and the expiration becoming readable. Far above a
+/// timer's default slack of 50 µs, but the wait adds to the freeze.
 const TICK_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// Records whether a timerfd is disarmed or repeating, which are the states that CRIU gets wrong.

@@ -27,7 +27,8 @@ use dray_process::ranges::Ranges;
 
 use super::read::is_process_gone;
 
-/// The longest that a direct I/O read is expected to take.
+/// The longest that a direct I/O read is expected to take. Far longer than a working disk takes,
+/// but a migration may wait this long.
 pub(super) const DIRECT_READ_MAX: Duration = Duration::from_secs(2);
 
 /// The results of dirty-page scans within this time window are merged into one batch, because there

@@ -14,7 +14,8 @@ use perf_event::events::Software;
 use perf_event::{Builder, ReadFormat, Sampler};
 use rustix::fs::makedev;
 
-/// Holds about 4,000 records.
+/// Holds about 4,000 records. It is about what perf maps per CPU by default
+/// (`perf_event_mlock_kb`).
 const RING_BYTES: usize = 512 << 10;
 
 /// The mappings that any process on this machine creates. Costs nothing until a file is watched.

@@ -44,7 +44,8 @@ const NO_CAPABILITIES: [[u8; 4]; 5] = [[0, 0, 0, 2], [0; 4], [0; 4], [0; 4], [0;
 const DATA_BYTES_MIN: u64 = 64 << 20;
 /// Each mapping needs all of its page tables, which every scan walks.
 const MAPPED_PER_TABLE_BYTE: u64 = 512;
-/// The page tables may take this fraction of the file's data, and of the node's available memory.
+/// The page tables may take this fraction of the file's data, and of the node's available memory. A
+/// larger fraction tracks files with more mappings, at the expense of the node's memory.
 const TABLES_DIVISOR: u64 = 4;
 
 /// A process of the container, and its shared mappings of the file that are writable, or can be

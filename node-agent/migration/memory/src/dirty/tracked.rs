@@ -17,6 +17,7 @@ use super::read::PageBatch;
 use super::{DirtyTracking, entries, maps};
 
 /// Maximum number of attempts to write-protect pages while the process's mappings are changing.
+/// Each change is brief, so a few suffice.
 const PROTECT_ATTEMPTS: u32 = 8;
 
 /// The outcome of registering a memory mapping with a userfaultfd.

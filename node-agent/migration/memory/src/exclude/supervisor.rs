@@ -29,6 +29,7 @@ use super::{ExcludedMemory, filter};
 use crate::dirty::maps;
 
 /// Maximum number of pagemap bytes read for CRIU in one syscall, which covers 32 GiB of memory.
+/// Only bounds the agent's buffer.
 const PAGEMAP_READ_BYTES_MAX: u64 = 64 << 20;
 
 /// Excludes the memory ranges `excluded` from a dump until CRIU exits. CRIU must be running as

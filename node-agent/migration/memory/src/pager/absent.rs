@@ -18,10 +18,11 @@ use super::supply::PageRequest;
 use crate::pages::{Extent, Extents, ProcessPages};
 
 /// Maximum bytes of memory pages being prefetched from the source node at a time. This bounds the
-/// data that a faulting thread's page can queue behind.
+/// data that a faulting thread's page can queue behind. That is about 4 ms at 1 Gbit/s.
 const PREFETCH_BYTES_MAX: u64 = 512 << 10;
 
-/// Maximum bytes of memory pages in one prefetch request to the migration's source node.
+/// Maximum bytes of memory pages in one prefetch request to the migration's source node. A quarter
+/// of [`PREFETCH_BYTES_MAX`], so that several requests overlap their round trips.
 const REQUEST_BYTES_MAX: u64 = 128 << 10;
 
 /// The memory pages of all processes that a post-copy migration must still fetch from the source

@@ -20,7 +20,7 @@ use crate::dirty::maps::{private_anonymous, private_file_mappings, segments};
 use crate::pages::{Extent, Extents, ProcessPages, UnsealedStore};
 
 /// Bytes per write to `/proc/PID/mem` when overwriting pages that already exist in a restored
-/// process.
+/// process. Larger writes save system calls, but need a larger buffer in the shim.
 const WRITE_CHUNK_BYTES: usize = 64 << 10;
 
 /// An error while attaching the pager (userfaultfd handler) to a restored process. The process must

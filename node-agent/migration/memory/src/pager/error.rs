@@ -6,7 +6,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 /// How long to retry copying pages into a restored container while it is out of memory. This gives
-/// the OOM killer time to free some.
+/// the OOM killer time to free some. Generous, because giving up loses the task.
 pub(super) const OUT_OF_MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A fatal error while filling a restored container's memory. The container can't continue running.

@@ -11,7 +11,8 @@ use dray_process::ranges::Span;
 use crate::pages::{Extent, Extents};
 
 /// Initial number of page ranges per copy-on-write chunk of [`MissingPages`]. A chunk is split when
-/// it exceeds twice this size. Tests use tiny chunks to exercise the chunk boundaries.
+/// it exceeds twice this size. Tests use tiny chunks to exercise the chunk boundaries. Larger
+/// chunks make a change copy more, and smaller ones a fork.
 const CHUNK_EXTENTS: usize = if cfg!(test) { 1 } else { 128 };
 
 /// The pages of a restored address space that haven't been filled yet, in ascending order. They are

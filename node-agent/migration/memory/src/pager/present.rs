@@ -10,7 +10,8 @@ use dray_process::sys::pagemap::{
     supported_guard_category,
 };
 
-/// Number of regions fetched per `PAGEMAP_SCAN` call.
+/// Number of regions fetched per `PAGEMAP_SCAN` call. More would save calls, but the buffer is on
+/// the stack.
 const REGIONS_PER_SCAN: usize = 256;
 
 /// An open `/proc/PID/pagemap`, for finding present pages.

@@ -26,11 +26,11 @@ use super::space::{AddressSpace, FAULT_WINDOW_BYTES, FaultAction};
 use crate::pages::{Extent, UnsealedStore};
 
 /// Bytes of restored memory to fill in the background between checks for page faults. This bounds a
-/// fault's latency.
+/// fault's latency. Smaller chunks answer a fault sooner, but take more system calls.
 const CHUNK_BYTES: u64 = 128 << 10;
 /// For how long the background fill gives way to other threads. The restore is verified and
 /// committed meanwhile, in many short steps that would each wait for the end of the pager's time
-/// slice.
+/// slice. Well above those steps' usual total (docs/measured.md), but the fill is slower meanwhile.
 const YIELD_PERIOD: Duration = Duration::from_millis(50);
 
 /// How long the page fault handling loop waits for events.

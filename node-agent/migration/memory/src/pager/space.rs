@@ -20,7 +20,7 @@ use super::missing::MissingPages;
 use crate::pages::{Extent, Extents};
 
 /// Size of the aligned address window that is filled around a page fault, as far as its pages are
-/// missing and contiguous in the page store.
+/// missing and contiguous in the page store. The same as the kernel's default `fault_around_bytes`.
 pub(super) const FAULT_WINDOW_BYTES: u64 = 64 << 10;
 
 /// A change that a process makes to its address space.

@@ -10,7 +10,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use dray_process::ranges::Span;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
 
-/// Maximum bytes of page data per message.
+/// Maximum bytes of page data per message. Well within a Unix socket's default send buffer, into
+/// which a message must fit.
 pub const SUPPLY_BYTES_MAX: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 32;

@@ -22,7 +22,7 @@ const READ_EVENTS: u32 = libc::IN_ACCESS | libc::IN_OPEN | libc::IN_CLOSE_NOWRIT
 /// The `FSNOTIFY_MARK_FLAG_*` that stand for flags of inotify_add_watch(2).
 const MARK_FLAGS: [(u32, u32); 2] = [(0x10, libc::IN_EXCL_UNLINK), (0x20, libc::IN_ONESHOT)];
 const INOTIFY_IOC_SETNEXTWD: u32 = 0x4004_4900;
-/// Ends a walk through names that change meanwhile.
+/// Ends a walk through names that change meanwhile. Deeper than ordinary paths.
 const DEPTH_MAX: usize = 32;
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -24,7 +24,8 @@ use crate::container::Container;
 use crate::error::{Result, Unsupported, require};
 use crate::paths::{Linked, Resolver, UnnamedFile};
 
-/// The number of files that are worth another thread.
+/// The number of files that are worth another thread. Fewer are read about as quickly as a thread
+/// starts.
 const FILES_PER_JOB: usize = 64;
 
 enum Kind {

@@ -17,7 +17,8 @@ pub(super) const LISTENING: u8 = 10;
 
 pub(super) const SO_BUF_LOCK: i32 = 72;
 
-/// The most that the tracer's privileges give a socket's buffer.
+/// The most that the tracer's privileges give a socket's buffer. Four times the 32 MiB up to which
+/// Linux 6.18 tunes a TCP receive buffer by default.
 pub(super) const BUFFER_BYTES_MAX: u32 = 128 << 20;
 
 /// A socket of the original, of a type that is supported.

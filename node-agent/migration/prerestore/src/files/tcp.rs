@@ -369,6 +369,7 @@ pub(super) fn reset(
     spare_fd: i32,
     script: &mut Script,
 ) -> Result<()> {
+    /// Generous: the reset is delivered locally, so it normally arrives at once.
     const TIMEOUT_MS: i32 = 1000;
 
     set_tcp_option(fd, TCP_REPAIR, [REPAIR_ON], script);

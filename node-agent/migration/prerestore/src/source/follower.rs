@@ -63,6 +63,7 @@ impl Follower {
     /// A container that changes while it is read can fail the check for any reason, but hardly for
     /// the same one each time. So only a reason that every attempt gives counts.
     fn refuse_if_clearly_unsupported(&self) -> Result<()> {
+        /// Enough to tell a lasting reason from chance, and each attempt reads the whole container.
         const ATTEMPTS: usize = 3;
 
         let mut reasons = Vec::new();

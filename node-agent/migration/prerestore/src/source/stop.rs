@@ -25,10 +25,11 @@ use crate::x86_64::Registers;
 /// would gain little, as a sleep has 50 µs of timer slack by default.
 const POLL_INTERVAL: Duration = Duration::from_micros(30);
 /// How long threads get to leave a vDSO that will be replaced. One that spins on the clock needs
-/// several tries.
+/// several tries. The other threads are already stopped, so the wait adds to the freeze.
 const VDSO_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long the child of a vfork(2) gets to call exec without the help of other threads.
+/// How long the child of a vfork(2) gets to call exec without the help of other threads. A few time
+/// slices, since the wait adds to the freeze.
 const VFORK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The threads of a frozen container, by their IDs on the host.

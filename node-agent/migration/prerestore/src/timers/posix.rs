@@ -19,7 +19,8 @@ use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};
 use crate::signals::can_stay_pending;
 
-/// The kernel numbers timers in order, so each lower ID takes two calls.
+/// The kernel numbers timers in order, so each lower ID takes two calls. A higher limit would add
+/// more calls to the freeze.
 const ID_MAX: u32 = 4096;
 
 /// By ID.

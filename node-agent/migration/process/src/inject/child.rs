@@ -34,7 +34,9 @@ use super::{InjectError, run_session, trace_error};
 use crate::sys::fork::fork_with;
 
 /// Timeout for the reply of the forked child that injects syscalls. It expires only if the tracee
-/// was frozen during the injection or its other threads interfere.
+/// was frozen during the injection or its other threads interfere. Longer than
+/// `RESTORED_STOP_TIMEOUT` and `INJECTED_SYSCALL_TIMEOUT`, so that the child's own error comes
+/// first.
 const CHILD_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a child takes new sessions. A fork of the agent costs more than a session, but the

@@ -14,7 +14,7 @@ use crate::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use crate::sys::ptrace;
 
 /// Total timeout for stopping all threads of a process. Threads that have already stopped stay
-/// paused while waiting.
+/// paused while waiting. Several time slices, yet a brief pause for the task's clients.
 const STOP_ALL_THREADS_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Stops every thread of `pid`, runs `work`, and resumes the threads.

@@ -65,6 +65,7 @@ fn parse_code_range(line: &[u8]) -> Option<CodeRange> {
 }
 
 fn search_for_syscall(memory: &File, range: &Range<u64>) -> Option<u64> {
+    /// Bounds the buffer, because the task chooses its mappings' sizes. Far larger than the vDSO.
     const SEARCH_BYTES_MAX: u64 = 1 << 20;
     let mut code = vec![0; usize::try_from((range.end - range.start).min(SEARCH_BYTES_MAX)).ok()?];
     memory.read_exact_at(&mut code, range.start).ok()?;

@@ -15,10 +15,12 @@ use crate::interrupted::{REPEAT, is_repeatable_epoll};
 use crate::sys::ptrace::{self, ResumeMode, StopReason};
 
 /// Number of polls for a ptrace stop that only yield the CPU, before polling falls back to
-/// sleeping. A stop takes about 20 microseconds.
+/// sleeping. A stop takes about 20 microseconds. About enough to cover that, since even the
+/// shortest sleep would take longer.
 const YIELDING_POLLS: u32 = 50;
 
-/// Sleep interval between polls for a ptrace stop.
+/// Sleep interval between polls for a ptrace stop. As short as the default timer slack, because the
+/// tracee is paused meanwhile.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000 };
 
 /// A ptraced thread to wait for.

@@ -7,7 +7,8 @@ use super::memory::{Address, POINTER_BYTES};
 
 /// The count without requests: `PERCPU_COUNT_BIAS`, and two references of the context itself.
 const IDLE_REFERENCES: u64 = (1 << 63) + 2;
-/// Bounds the walk through a table that a running process has freed meanwhile.
+/// Bounds the walk through a table that a running process has freed meanwhile. Far above the 65,536
+/// requests that `fs.aio-max-nr` allows by default.
 const CONTEXTS_MAX: u32 = 1 << 20;
 
 /// The slowest kind of AIO request that a process has in flight.

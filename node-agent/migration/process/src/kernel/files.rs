@@ -9,7 +9,8 @@ use rustix::fs::{Mode, OFlags, open};
 use super::KernelThread;
 use super::memory::{Address, POINTER_BYTES, cached};
 
-/// How many datagrams of a socket are searched for an empty one.
+/// How many datagrams of a socket are searched for an empty one. Twice the 512 that systemd sets
+/// `net.unix.max_dgram_qlen` to.
 const SEARCHED_DATAGRAMS_MAX: usize = 1024;
 /// `TCP_LISTEN`, which Unix sockets use too.
 const LISTENING: u8 = 10;

@@ -7,7 +7,8 @@ use std::io;
 use super::KernelThread;
 use super::memory::{Address, offset};
 
-/// Bounds the time for which one process's semaphores can keep its container frozen.
+/// Bounds the time for which one process's semaphores can keep its container frozen. Far above the
+/// 32,000 that Linux allows in one set by default.
 const SEMAPHORES_MAX: u32 = 1 << 20;
 
 /// The semaphore adjustments that the threads of a process usually share.

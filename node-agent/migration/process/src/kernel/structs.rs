@@ -114,7 +114,8 @@ impl KernelStruct {
     /// Fails with `Unsupported` if a member or the struct is unknown. Also fails if an entry can't
     /// be read, or the list has more than 32,768 entries.
     pub fn list(&self, head: &str, name: &str, link: &str) -> io::Result<Vec<Self>> {
-        /// Ends the walk of a list that changes meanwhile.
+        /// Ends the walk of a list that changes meanwhile. An ordinary task's lists are far
+        /// shorter.
         const ENTRIES_MAX: usize = 1 << 15;
 
         let end = self.address_of(head)?;

@@ -30,7 +30,8 @@ const MISSING: u64 = 1;
 /// The size of `struct uffd_msg`.
 const MESSAGE_BYTES: usize = 32;
 
-/// Maximum number of userfaultfd events per read.
+/// Maximum number of userfaultfd events per read. Each thread has at most one fault pending, so
+/// more would rarely be filled.
 const EVENTS_PER_READ: usize = 16;
 
 /// The userfaultfd of one address space.

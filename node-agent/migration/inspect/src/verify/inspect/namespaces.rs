@@ -18,6 +18,8 @@ const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
 /// Container directories whose files a migration doesn't copy. `/dev/mqueue` lists the POSIX
 /// message queues.
 const UNTRANSFERRED_DIRS: [&str; 2] = ["/dev", "/dev/mqueue"];
+/// Bounds the freeze, because the container can add files. Far more than these directories normally
+/// have.
 const FILES_MAX: usize = 1000;
 
 /// Records the container's mounts, `/dev` entries, hostname and System V objects. The calling

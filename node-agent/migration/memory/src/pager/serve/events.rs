@@ -18,11 +18,11 @@ use super::{Client, FaultServer, PollTimeout};
 use crate::pager::error::ServeError;
 
 /// Minimum number of address spaces being filled before the pager (userfaultfd handler) looks for
-/// those of exited processes.
+/// those of exited processes. Fewer cost too little to be worth the search.
 pub(super) const PRUNE_THRESHOLD_MIN: usize = 32;
 
 /// How much the memory usage of the pager (userfaultfd handler) may always grow, regardless of
-/// container size.
+/// container size. Far above what the pager needs unless a container forks on purpose.
 const GROWTH_BYTES: u64 = 256 << 20;
 
 /// Returns the memory budget for a pager (userfaultfd handler) that starts now. In the worst case
