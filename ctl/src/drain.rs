@@ -28,7 +28,7 @@ use crate::wait::{EXIT_INTERRUPTED, WaitFlags, WatchCache, unless_interrupted, w
 const DRAINED: &str = "Drained";
 
 /// Interval for checking whether connections from outside the cluster are still routed through a
-/// drained node.
+/// drained node. The drain ends up to this late, and each check lists the node's conntrack table.
 const CONNECTIONS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const DRY_RUN_NOTE: &str = "migration blockers are from the last periodic check; to check a task \

@@ -20,7 +20,8 @@ use crate::output::{Encoding, Format, PrintOptions, Printer, Scope, ScopeFlag, s
 use crate::render;
 use crate::render::view::Change;
 
-/// How long `get` waits for a response before checking whether the schedulers have a quorum.
+/// How long `get` waits for a response before checking whether the schedulers have a quorum. Longer
+/// than an election, and well before a scheduler gives up waiting for a leader.
 const QUORUM_CHECK_DELAY: Duration = Duration::from_secs(3);
 
 /// The `get` flags that apply to every object kind.

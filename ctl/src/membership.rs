@@ -15,7 +15,8 @@ use crate::output::progress::Spinner;
 use crate::output::text::dry_suffix;
 use crate::wait::with_timeout;
 
-/// Interval between checks whether a new scheduler has caught up.
+/// Interval between checks whether a new scheduler has caught up. Short, because a small cluster's
+/// log is copied in about that time.
 const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until a learner votes, and adds its address to the contexts.

@@ -32,7 +32,8 @@ pub const CAUSE_KEY: &str = "cause";
 /// which Python uses, drops trailers of more than 8 KiB. The message is sent twice, and the details
 /// are in base64.
 const MESSAGE_BYTES_MAX: usize = 1200;
-/// Maximum total size of an error's field violations. Further ones are omitted.
+/// Maximum total size of an error's field violations. Further ones are omitted. In base64, and
+/// beside the message, they must fit into the trailers' 8 KiB.
 const VIOLATIONS_BYTES_MAX: usize = 2400;
 /// Maximum size of a value in an error's metadata, which shares the trailers' 8 KiB.
 const METADATA_BYTES_MAX: usize = 600;

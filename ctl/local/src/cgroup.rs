@@ -13,7 +13,8 @@ use super::process::{self, Process};
 
 const MOUNT: &str = "/sys/fs/cgroup";
 
-/// How long to wait for killed processes to exit and their cgroups to become empty.
+/// How long to wait for killed processes to exit and their cgroups to become empty. Generous,
+/// because freeing much memory or finishing disk I/O can take seconds.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The location of a local cluster's cgroup.

@@ -20,7 +20,7 @@ use super::{cgroup, namespaces, owner};
 use crate::layout::record_file;
 
 /// Grace period for a scheduler or node agent to exit when a local cluster is stopped with its data
-/// kept.
+/// kept. Well above the two seconds that a scheduler's graceful shutdown may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to keep when a local cluster is torn down.

@@ -46,7 +46,8 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 /// resolver.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
 
-/// How long to wait for pasta (user-mode networking) to set up its network interface.
+/// How long to wait for pasta (user-mode networking) to set up its network interface. Generous for
+/// starting one process on a busy machine.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects a local cluster to the host's network. Idempotent.

@@ -17,16 +17,20 @@ use tonic::transport::{Channel, Endpoint};
 use super::layout::{Layout, Member, Role};
 use super::process::Process;
 
-/// Timeout for a status query to one scheduler.
+/// Timeout for a status query to one scheduler. Longer than the 1.5 s for which the scheduler waits
+/// for its peers.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long to wait for schedulers to start and accept requests.
+/// How long to wait for schedulers to start and accept requests. Generous for a busy machine: an
+/// election normally takes about a second.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polling interval while waiting for a local cluster's schedulers and nodes to become healthy.
+/// Small beside an election, so that polling adds little to `local up`.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Number of log lines shown when a daemon has exited.
+/// Number of log lines shown when a daemon has exited. Enough for an error and what led to it, on
+/// one screen.
 const LOG_TAIL_LINES: usize = 15;
 
 /// The health of a member (simulated machine) of a local cluster.

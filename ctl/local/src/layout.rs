@@ -41,9 +41,10 @@ const FABRIC: &str = "fabric";
 /// Prefix length of the underlay network that connects a local cluster's simulated machines.
 pub(crate) const UNDERLAY_PREFIX: u8 = 24;
 
-/// Maximum number of schedulers in a local cluster.
+/// Maximum number of schedulers in a local cluster. Above the five that a real cluster has at most.
 pub const MAX_SCHEDULERS: u8 = 9;
-/// Maximum number of nodes in a local cluster.
+/// Maximum number of nodes in a local cluster. All machines must fit into the one /24 of
+/// [`UNDERLAY_PREFIX`].
 pub const MAX_NODES: u8 = 150;
 
 /// The file name of a scheduler's API socket.

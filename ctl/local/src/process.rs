@@ -26,7 +26,8 @@ use serde::{Deserialize, Serialize};
 use super::files::replace;
 use super::layout::{Layout, Member};
 
-/// Polling interval while waiting for a process to exit.
+/// Polling interval while waiting for a process to exit. Short, because a check is cheap and the
+/// user is waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A process, identified by PID and start time to guard against PID reuse.

@@ -10,7 +10,8 @@ use dray_pki::tls::{CertificateFiles, Credentials, Peer};
 
 use super::layout::{Layout, Member, Role};
 
-/// The lifetime of the first certificates. The leader replaces the nodes' with shorter ones.
+/// The lifetime of the first certificates. The leader replaces the nodes' with shorter ones. Ten
+/// years, so that they outlast any local cluster.
 const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// Creates the cluster key and any missing certificates.

@@ -22,8 +22,9 @@ use super::state::{self, ClusterRecord};
 use super::{cgroup, external, namespaces, owner, tls};
 use crate::binaries::Binaries;
 
-/// Default number of schedulers in a new local cluster.
+/// Default number of schedulers in a new local cluster. The fewest that survive the loss of one.
 const DEFAULT_SCHEDULERS: u8 = 3;
+/// The fewest with which a migration has a choice of targets.
 const DEFAULT_NODES: u8 = 3;
 const DEFAULT_NODE_CPU: &str = "2000m";
 const DEFAULT_NODE_MEMORY: &str = "4Gi";

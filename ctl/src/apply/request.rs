@@ -18,7 +18,8 @@ use crate::output::Printer;
 use crate::output::image_progress::ProgressLine;
 use crate::wait::with_timeout;
 
-/// How often a request is sent if its scheduler or the leader fails after its first message.
+/// How often a request is sent if its scheduler or the leader fails after its first message. Enough
+/// for a failover, and few because each attempt sends everything again.
 const APPLY_ATTEMPTS: u32 = 3;
 
 /// The messages of a call that applies objects.

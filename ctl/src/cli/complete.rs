@@ -12,7 +12,8 @@ use crate::context::{self, ClientConfig};
 use crate::object::{self, ObjectKind};
 use crate::output::Scope;
 
-/// Timeout for fetching object names from the cluster during shell completion.
+/// Timeout for fetching object names from the cluster during shell completion. Short, because the
+/// user's shell hangs meanwhile.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the clap definition of `clusterctl`, with shell completion candidates attached to its

@@ -23,16 +23,19 @@ use crate::stream::container::{ContainerArgs, ContainerRef, container_client, ne
 use crate::stream::exec::{terminal_size, termination_signal};
 use crate::terminal::RawMode;
 
-/// How long `attach` tries to reattach after a migration or a lost connection.
+/// How long `attach` tries to reattach after a migration or a lost connection. As long as a
+/// migration may keep a task frozen by default (`FREEZE_TIMEOUT_MS`).
 const REATTACH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay between attempts to reattach to a container.
+/// Delay between attempts to reattach to a container. About as long as a freeze, so that a
+/// migration is barely noticed.
 const REATTACH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the connection to the container stays open after the user types the detach keys, so
-/// that earlier input is delivered.
+/// that earlier input is delivered. More than a usual round trip, yet hardly noticeable.
 const INPUT_DELIVERY_DELAY: Duration = Duration::from_millis(200);
-/// Maximum number of bytes per read of stdin.
+/// Maximum number of bytes per read of stdin. The same as for `exec`.
 const INPUT_CHUNK_BYTES: usize = 32 << 10;
-/// Number of chunks of input that may wait to be sent.
+/// Number of chunks of input that may wait to be sent. Enough to overlap reading with sending, and
+/// more would only take memory.
 const QUEUED_INPUT_CHUNKS: usize = 16;
 
 const EXAMPLES: &str = "\

@@ -28,9 +28,11 @@ use crate::output::progress::TransferProgress;
 use crate::stream::container::{ContainerRef, container_client, next};
 use crate::wait::unless_interrupted;
 
-/// Maximum number of archive bytes per gRPC message.
+/// Maximum number of archive bytes per gRPC message. Large enough that the cost per message doesn't
+/// matter, and well within gRPC's default limit of 4 MiB.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Number of chunks that may wait between the network and the thread that packs or unpacks them.
+/// Enough to overlap the two, and more would only take memory.
 const QUEUED_CHUNKS: usize = 8;
 
 const EXAMPLES: &str = "\

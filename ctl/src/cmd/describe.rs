@@ -84,7 +84,7 @@ async fn describe_objects(
 /// tasks of a workload or node. Best effort: returns `None` on error.
 async fn usage_section(client: &Client, object: &Object) -> Option<String> {
     /// Maximum number of tasks in the usage table of `clusterctl describe`, which lists the busiest
-    /// first.
+    /// first. About a screenful.
     const MAX_USAGE_ROWS: usize = 20;
 
     let kind = object.kind();

@@ -23,7 +23,8 @@ use crate::output::progress::Spinner;
 use crate::output::text::count;
 use crate::output::{Format, Printer};
 
-/// How long `local up` waits for the cluster without `--timeout`.
+/// How long `local up` waits for the cluster without `--timeout`. Generous for a busy machine: it
+/// normally takes seconds.
 const UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]

@@ -36,6 +36,7 @@ use crate::stream::logs::{self, LogOptions};
 use crate::wait::{unless_signaled, with_timeout};
 
 /// How long a finished job created by `clusterctl run` is kept before it is deleted automatically.
+/// A day, so that its logs can still be read the next morning.
 const FINISHED_JOB_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// The container's main command for `clusterctl run -i` or `-t`. It only keeps the container alive,

@@ -11,6 +11,7 @@ use flate2::read::MultiGzDecoder;
 use serde_json::Value;
 
 /// Maximum number of bytes read from a container image archive's `manifest.json` or `index.json`.
+/// The same as a node accepts (`MAX_DOCUMENT_BYTES`).
 const MAX_INDEX_BYTES: u64 = 4 << 20;
 /// Annotations that hold the image name in an OCI layout.
 const NAME_ANNOTATIONS: [&str; 2] =

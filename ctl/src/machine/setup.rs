@@ -27,6 +27,7 @@ use super::{CLUSTER_ID_FILE, Machine};
 
 /// Timeout for a service to start, and to connect to the leader. Generous, for slow machines.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(180);
+/// Short, because the checks are local and the user is waiting.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Any address outside of the local networks. Nothing is sent to it.
 const EXTERNAL_ADDRESS: &str = "192.0.2.1:9";

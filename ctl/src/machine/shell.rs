@@ -13,9 +13,11 @@ use crate::error::bail_usage;
 
 /// The exit code with which ssh reports its own errors.
 const SSH_FAILED: i32 = 255;
-/// Number of lines of a failed script's output that the error shows.
+/// Number of lines of a failed script's output that the error shows. Enough for an error and what
+/// led to it, on one screen.
 const ERROR_LINES_MAX: usize = 15;
-/// Limits a script's output, because the machine may be compromised.
+/// Limits a script's output, because the machine may be compromised. Far more than the scripts
+/// print.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 const SSH_OPTIONS: [&str; 7] = [
     "ConnectTimeout=15",

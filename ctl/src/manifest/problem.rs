@@ -89,7 +89,8 @@ impl std::error::Error for ManifestProblems {}
 
 impl fmt::Display for ManifestProblems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Maximum number of manifest errors to print.
+        /// Maximum number of manifest errors to print. More would scroll the first ones, which
+        /// often cause the others, out of sight.
         const SHOWN: usize = 20;
 
         for (i, problem) in self.0.iter().take(SHOWN).enumerate() {
@@ -108,6 +109,7 @@ impl fmt::Display for ManifestProblems {
 
 /// Renders a source line with carets under the problem's column. Long lines are cropped.
 fn snippet(line: &str, position: Position) -> String {
+    /// How much of a source line is shown: about a terminal's width.
     const WIDTH: usize = 100;
 
     let first = position.column.saturating_sub(WIDTH / 2).max(1);
@@ -127,6 +129,7 @@ fn word_length(line: &str, column: usize) -> usize {
 
 /// Replaces terminal control characters and truncates long text.
 fn sanitize(text: &str) -> String {
+    /// A few lines, since a message may quote a value of any size.
     const LENGTH: usize = 400;
     let mut short = printable_except(&text.chars().take(LENGTH).collect::<String>(), "\n");
     if text.chars().nth(LENGTH).is_some() {

@@ -13,7 +13,7 @@ use crate::output::migration::reason;
 use crate::output::table::pairs;
 use crate::output::text::{age, bytes, if_known, micros};
 
-/// How many digits of a checkpoint's digest a table shows.
+/// How many digits of a checkpoint's digest a table shows. As many as Docker shows of an ID.
 const SHORT_DIGEST_LEN: usize = 12;
 
 impl ApiObject for wire::Checkpoint {

@@ -9,7 +9,8 @@ use super::escape::{printable, printable_except};
 use super::progress::Spinner;
 use super::text::bytes;
 
-/// Minimum time between two progress lines if stderr isn't a terminal.
+/// Minimum time between two progress lines if stderr isn't a terminal. Shows that the command is
+/// alive, without flooding a CI log.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A progress line. The `what` of its methods, such as "pulling redis:7", prefixes each message.

@@ -15,9 +15,10 @@ use super::enum_name;
 use super::migration::{format_progress, is_in_postcopy};
 use super::text::{bytes, manifest_duration, span};
 
-/// Interval between spinner frames.
+/// Interval between spinner frames. About twelve frames per second, which looks smooth.
 const SPINNER_INTERVAL: Duration = Duration::from_millis(80);
-/// How often the progress of a long pre-copy round is printed if stderr isn't a terminal.
+/// How often the progress of a long pre-copy round is printed if stderr isn't a terminal. Shows
+/// that the command is alive, without flooding a CI log.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 const SPINNER_TEMPLATE: &str = "{spinner} {wide_msg}";
 

@@ -12,7 +12,8 @@ use tonic::{Response, Status};
 
 use crate::object::only_task;
 
-/// Capacity of the request channel of a bidirectional stream, in messages.
+/// Capacity of the request channel of a bidirectional stream, in messages. Enough to overlap
+/// reading with sending, and more would only take memory.
 const REQUEST_QUEUE_CAPACITY: usize = 16;
 
 /// One container of a task.

@@ -16,7 +16,7 @@ use super::container::{container_client, open_streams};
 use crate::output::Printer;
 use crate::terminal::{self, RawMode};
 
-/// Maximum number of stdin bytes per gRPC message.
+/// Maximum number of stdin bytes per gRPC message. The same as the agent's chunks of output.
 const STDIN_CHUNK_BYTES: usize = 32 << 10;
 
 /// Error message for when the `exec` gRPC stream closes before the command's exit code arrives.

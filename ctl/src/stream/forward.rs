@@ -12,10 +12,12 @@ use tokio::sync::mpsc;
 
 use super::container::{container_client, open_streams};
 
-/// Maximum number of data bytes per gRPC message.
+/// Maximum number of data bytes per gRPC message. The same as the agent uses in the other
+/// direction.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Delay before accepting local connections again after an error.
+/// Delay before accepting local connections again after an error. The cause, such as too many open
+/// files, won't pass at once, and the loop must not spin.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits for the next local connection. Errors are printed and retried, because they pass: for

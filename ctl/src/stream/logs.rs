@@ -20,7 +20,8 @@ use super::container::container_client;
 use crate::output::text::rfc3339;
 use crate::output::{Printer, is_terminal};
 
-/// Delay before reopening a log stream that has broken.
+/// Delay before reopening a log stream that has broken. Balances the gap that a user sees against
+/// the calls for a task that stays down.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 
 /// The flags that select which part of a log is printed, and how.

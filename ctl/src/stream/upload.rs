@@ -14,7 +14,8 @@ use tonic::{Response, Status};
 use crate::output::Printer;
 use crate::output::progress::UploadProgress;
 
-/// Number of file bytes per gRPC message.
+/// Number of file bytes per gRPC message. Large enough that the cost per message doesn't matter,
+/// and within gRPC's default limit of 4 MiB.
 const UPLOAD_CHUNK_BYTES: usize = 1 << 20;
 
 /// Checks that a file is regular, readable and not empty, and returns its size in bytes.

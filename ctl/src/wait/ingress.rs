@@ -14,7 +14,8 @@ use super::WatchCache;
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 
-/// An ACME order can take minutes, and doesn't need the user meanwhile.
+/// An ACME order can take minutes, and doesn't need the user meanwhile. Long enough to report a
+/// quick order's success or failure.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reports on each host once the ingress has decided about it. Fails if it has refused a host's

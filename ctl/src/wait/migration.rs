@@ -21,7 +21,8 @@ use crate::output::progress::MigrationDisplay;
 use crate::output::text::micros;
 use crate::output::{Format, Printer};
 
-/// How long to wait for the source nodes to clean up after the tasks have migrated.
+/// How long to wait for the source nodes to clean up after the tasks have migrated. Generous for a
+/// working node, and the migration has succeeded either way.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shows progress until all migrations have finished. Returns `None` on Ctrl-C.

@@ -12,9 +12,11 @@ use crate::object::status_message;
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 
-/// How long a restore may keep failing. The cause may be transient.
+/// How long a restore may keep failing. The cause may be transient. The same as the scheduler's
+/// `TASK_START_TIMEOUT`.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time between checks of the deadlines when no watch event arrives.
+/// Maximum time between checks of the deadlines when no watch event arrives. Small beside
+/// [`START_TIMEOUT`], which needs no more precision.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until a task that is being restored from a checkpoint is running.

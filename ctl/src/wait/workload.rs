@@ -15,7 +15,8 @@ use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::output::text::rfc3339;
 
-/// The least time between two lines of progress.
+/// The least time between two lines of progress. A person can't read them faster, and a large
+/// rollout changes far more often.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state that a workload must reach before `clusterctl` stops waiting for it.

@@ -13,7 +13,8 @@ use rustix::io::Errno;
 use crate::platform::{is_procfs_or_sysfs, open_without_magic_links};
 use crate::with_path;
 
-/// Maximum directory nesting depth. Each level uses a file descriptor and stack space.
+/// Maximum directory nesting depth. Each level uses a file descriptor and stack space. A quarter of
+/// the usual limit of 1,024 descriptors, and far deeper than real trees.
 const DEPTH_MAX: usize = 256;
 
 /// A file of any type, with its metadata and contents.

@@ -19,7 +19,8 @@ use tower::ServiceExt as _;
 use crate::channel::Channel;
 use crate::error::{CallError, Diagnosis, is_vague};
 
-/// Request timeout unless another one is set.
+/// Request timeout unless another one is set. Three times [`ATTEMPT_TIMEOUT`], so that a request
+/// gets past two schedulers that hang.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for one scheduler before trying the next. Longer than the eight seconds for
 /// which a scheduler itself waits for a leader.
@@ -29,7 +30,8 @@ pub const RESPONSE_BYTES_MAX: usize = 512 << 20;
 /// Delay before retrying a request after it has failed on every scheduler. A judgment, between how
 /// soon a new leader is found and the load that waiting clients cause.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// How many more rounds a request gets to find out why a scheduler closes the connection.
+/// How many more rounds a request gets to find out why a scheduler closes the connection. With
+/// [`RETRY_DELAY`], the error comes about a second later.
 const VAGUE_ROUNDS_MAX: u32 = 4;
 
 /// An API client for the schedulers of one cluster.

@@ -9,7 +9,8 @@ use crate::channel::Channel;
 use crate::client::Client;
 use crate::error::CallError;
 
-/// The number of objects per page. The schedulers shorten a page that would be too large.
+/// The number of objects per page. The schedulers shorten a page that would be too large. This is
+/// the most that they allow.
 const PAGE_SIZE: u32 = 5000;
 
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;

@@ -15,7 +15,8 @@ use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
 use crate::error::CallError;
 use crate::kind::{Kind, Messages, Selection, WatchMessage};
 
-/// Delay before reopening a broken watch stream.
+/// Delay before reopening a broken watch stream. Short beside an election, yet a failing scheduler
+/// isn't called in a tight loop.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// An event from a watch stream.

@@ -30,7 +30,8 @@ use crate::{
     DependencyCondition, External, ImageBuild, Manifest, PROJECT_LABEL, Project, Workload,
 };
 
-/// Maximum length of the name of a cluster object, such as a workload, secret or config.
+/// Maximum length of the name of a cluster object, such as a workload, secret or config. The same
+/// as the model's limit for a workload's name.
 const NAME_MAX: usize = 52;
 
 /// State shared by all Compose conversion steps: the merged Compose files, and the diagnostics,

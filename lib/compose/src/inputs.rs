@@ -8,7 +8,8 @@ use crate::limits::{Budget, FILE_BYTES};
 use crate::node::{Result, SourceLocation, normalize_path};
 use crate::source::{FileKind, Source};
 
-/// Maximum size of a Compose file or env file, and of a value with its variables expanded.
+/// Maximum size of a Compose file or env file, and of a value with its variables expanded. The same
+/// as for manifests.
 pub(crate) const TEXT_BYTES_MAX: usize = 4 << 20;
 /// The variable that has the project's name.
 pub(crate) const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";

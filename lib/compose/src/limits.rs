@@ -14,22 +14,26 @@ const BUDGET_BYTES: usize = 32 << 20;
 pub(crate) const VALUE_BYTES: usize = 192;
 /// The least cost of a file or a YAML document, which limits their number to a thousand.
 pub(crate) const DOCUMENT_BYTES: usize = 32 << 10;
-/// The least cost of reading a file that isn't YAML.
+/// The least cost of reading a file that isn't YAML. With [`BUDGET_BYTES`], it limits their number
+/// to about 32,000.
 pub(crate) const FILE_BYTES: usize = 1 << 10;
 
 /// Maximum length of a list or a mapping. A workload can't publish more ports than this either.
 pub(crate) const ENTRIES_MAX: usize = 1024;
-/// Maximum number of a service's variables, of a command's words, and of a project's mounts.
+/// Maximum number of a service's variables, of a command's words, and of a project's mounts. A real
+/// project has far fewer.
 pub(crate) const ITEMS_MAX: usize = 4096;
-/// Maximum number of services. Each of a project's secrets is written with all their names.
+/// Maximum number of services. Each of a project's secrets is written with all their names. Bounds
+/// this quadratic work, and is far above a real project's number.
 pub(crate) const SERVICES_MAX: usize = 256;
-/// Maximum length of a key, and of the project's name.
+/// Maximum length of a key, and of the project's name. Above the longest DNS name.
 pub(crate) const KEY_BYTES_MAX: usize = 256;
 
 /// The keys of a service whose values are compared with those of all other services.
 const COMPARED_KEYS: &str = "configs container_name depends_on deploy.labels external_links \
     extra_hosts hostname labels links networks ports profiles secrets volumes volumes_from x-dray";
-/// Maximum size of the [`COMPARED_KEYS`] of all services.
+/// Maximum size of the [`COMPARED_KEYS`] of all services. Bounds the time to compare them, and is
+/// far above a real project's size.
 const COMPARED_BYTES_MAX: usize = 512 << 10;
 
 pub(crate) const TOO_LARGE: &str =

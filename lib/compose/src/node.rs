@@ -109,8 +109,10 @@ pub(crate) fn normalize_path(path: &Path) -> PathBuf {
 /// Returns a suffix for an error about an unknown name. It suggests the closest known name, or
 /// lists the known names if there are few.
 pub(crate) fn suggestion<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
-    // The time to compare two names grows with the product of their lengths.
+    /// The time to compare two names grows with the product of their lengths. This fits the keys of
+    /// the Compose specification.
     const NAME_BYTES_MAX: usize = 48;
+    /// How many names are compared for a suggestion: as many as a project can have services.
     const NAMES_MAX: usize = 256;
 
     if written.len() > NAME_BYTES_MAX {

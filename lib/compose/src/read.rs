@@ -20,7 +20,8 @@ use crate::node::{ComposeFile, Node, Result, Value, resolve_path, suggestion};
 use crate::report::Diagnostics;
 use crate::{ComposeOptions, Variables};
 
-/// Maximum depth of `extends` or `include`. A deeper chain is reported as a cycle.
+/// Maximum depth of `extends` or `include`. A deeper chain is reported as a cycle. Far deeper than
+/// a real project.
 const NESTING_DEPTH_MAX: usize = 32;
 
 /// The result of merging all Compose files of a project.

@@ -2,9 +2,11 @@
 
 use crate::node::{Diagnostic, Node, Result};
 
-/// Maximum number of errors, and of warnings. Further ones are dropped.
+/// Maximum number of errors, and of warnings. Further ones are dropped. Far more than a person
+/// reads.
 const DIAGNOSTICS_MAX: usize = 1000;
-/// Maximum length of a diagnostic, which may quote a value.
+/// Maximum length of a diagnostic, which may quote a value. Enough for the longest advice and a
+/// short quote.
 const TEXT_CHARS_MAX: usize = 600;
 
 /// The errors and warnings collected so far while reading and converting Compose files.

@@ -3,7 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Maximum number of files that are copied to the cluster in place of one bind mount.
+/// Maximum number of files that are copied to the cluster in place of one bind mount. A container
+/// can't have more `files` entries either.
 pub(crate) const FILES_MAX: usize = 64;
 /// Git metadata and placeholder files, which a listing omits.
 pub(crate) const IGNORED_FILES: [&str; 4] = [".git", ".gitkeep", ".gitignore", ".keep"];

@@ -25,15 +25,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// The delays between connection attempts.
+/// The delays between connection attempts. Short at first, for an election, and at most a default
+/// heartbeat interval, so that many attempts fit into a lease.
 const CONNECT_BACKOFF: Backoff =
     Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1));
 
 /// Maximum number of redirects that one search follows. Around an election, schedulers may name
-/// each other as the leader.
+/// each other as the leader. This is enough to visit all of five.
 const REDIRECTS_MAX: u32 = 4;
 
-/// Capacity of the queue of outgoing messages to the scheduler.
+/// Capacity of the queue of outgoing messages to the scheduler. About a minute of heartbeats, which
+/// is far longer than a lease.
 const SEND_QUEUE_CAPACITY: usize = 64;
 
 /// An open session between a node's agent and the leader.

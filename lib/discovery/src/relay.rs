@@ -14,7 +14,9 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
+/// The most data that one TLS record carries.
 const CHUNK_BYTES: usize = 16 << 10;
+/// Generous, since the connection comes from this process, and at once.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a loopback address whose first connection leads through `follower` to the leader.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawDir, fstat, openat, unlinkat};
 
 /// Maximum number of cgroups that a container may create. systemd has one per unit and login
-/// session.
+/// session. Each takes kernel memory and lengthens a freeze.
 pub const DESCENDANTS_MAX: usize = 512;
 /// Maximum nesting of those cgroups.
 pub const DEPTH_MAX: usize = 16;

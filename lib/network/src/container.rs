@@ -18,7 +18,8 @@ use crate::vxlan::TUNNEL;
 
 /// The binary that aborts connections (from the iproute2 package).
 const SS: &str = "ss";
-/// Maximum number of addresses per `ss` invocation.
+/// Maximum number of addresses per `ss` invocation. Fewer would start more processes, and more
+/// would make a long filter for the kernel to run on each socket.
 const SS_ADDRESSES_MAX: usize = 64;
 
 /// An error while aborting a container's connections.

@@ -43,7 +43,8 @@ table ip dray {
 /// Directory of the per-interface IPv4 sysctls.
 const LINK_SYSCTL_DIR: &str = "/proc/sys/net/ipv4/conf";
 
-/// Minimum conntrack timeout for half-closed TCP connections, in seconds.
+/// Minimum conntrack timeout for half-closed TCP connections, in seconds. The kernel's defaults of
+/// a minute or two would cut a client that has finished sending and awaits a slow response.
 const HALF_CLOSED_TIMEOUT_S: u32 = 3600;
 
 /// The input from which a node's firewall ruleset is rendered.

@@ -30,8 +30,10 @@ use crate::sys::PacketSocket;
 
 /// Marks the routes to floating IPs as Dray's (`proto 215` in `ip route`).
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(0xd7);
-/// How many ARP probes ask whether an address is in use, and how long each waits for a reply.
+/// How many ARP probes ask whether an address is in use. RFC 5227 sends as many.
 const PROBES: u32 = 3;
+/// How long each probe waits for a reply. Far above a round trip on a link, but shorter than RFC
+/// 5227's seconds, because the address is unreachable meanwhile.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Sends and receives the ARP messages about one floating IP, on the node's interface to its

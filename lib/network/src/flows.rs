@@ -45,6 +45,8 @@ pub(crate) const GATEWAY_MARK_MASK: u32 = 0xff << 24;
 /// Idle timeouts of the conntrack entries that Dray adds, in seconds. They match those of entries
 /// that the kernel creates itself.
 const TCP_TIMEOUT_S: u32 = 432_000;
+/// The timeout for UDP. At least the kernel's default for a stream
+/// (`nf_conntrack_udp_timeout_stream`).
 const UDP_TIMEOUT_S: u32 = 180;
 
 /// The state ESTABLISHED of a TCP connection (`enum tcp_conntrack`).

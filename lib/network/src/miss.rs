@@ -33,7 +33,7 @@ use crate::node::{MISS_PEER, NodeNetwork};
 use crate::sys::{OFFLOAD_HEADER_BYTES, PacketSocket};
 
 /// Size of the socket buffer for unprocessed Ethernet frames to addresses whose node is unknown.
-/// Frames that don't fit are dropped, and their senders retransmit.
+/// Frames that don't fit are dropped, and their senders retransmit. Fits hundreds of full frames.
 const MISS_BUFFER_BYTES: i32 = 1 << 20;
 
 /// Receives Ethernet frames sent to task addresses whose node is unknown.

@@ -35,7 +35,8 @@ use crate::node::{BUFFER_PORT, NodeNetwork};
 use crate::sys::PacketSocket;
 
 /// Size of the socket buffer that holds one frozen task's packets. The kernel doubles it for its
-/// own bookkeeping.
+/// own bookkeeping. Fits about 30 ms of a full 1 Gbit/s link, and TCP's senders soon stop without
+/// acknowledgments.
 const BUFFER_BYTES: i32 = 4 << 20;
 
 /// A buffer for the Ethernet frames sent to a task while it is frozen.

@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-/// Number of client hash buckets per backend task for a service IP with session affinity.
+/// Number of client hash buckets per backend task for a service IP with session affinity. Tasks'
+/// shares then differ by at most about a sixteenth, and more would enlarge the firewall's map.
 const BUCKETS_PER_TASK: usize = 16;
 
 /// The backends of a service IP.

@@ -16,21 +16,25 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::tls::{Connection, Credentials, Peer};
 
-/// How much a refused client may still send.
+/// How much a refused client may still send. Far above a handshake and a first request.
 const LINGER_BYTES: u64 = 64 << 10;
-/// Delay after an accept error that an immediate retry won't fix, such as too many open files.
+/// Delay after an accept error that an immediate retry won't fix, such as too many open files. The
+/// loop doesn't spin, yet clients hardly notice.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Timeout of a client's TLS handshake.
+/// Timeout of a client's TLS handshake. Allows for a few retransmissions, but an idle client holds
+/// a slot for this long.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of pending TLS handshakes per source IP. A new one evicts the oldest from that IP
 /// instead of being refused: a node shares its IP with its tasks, which could otherwise lock it out
-/// by filling the limit.
+/// by filling the limit. A small part of [`HANDSHAKES_MAX`], so that one address can't evict the
+/// others.
 pub const HANDSHAKES_PER_ADDRESS: usize = 256;
 /// Maximum number of pending TLS handshakes in total. A new one evicts the oldest, so that stalled
-/// clients can't lock others out.
+/// clients can't lock others out. Above the 5,000 nodes of the largest benchmark, which all
+/// reconnect after a failover.
 const HANDSHAKES_MAX: usize = 8192;
 /// The read buffer of a node's connections, over which migrations arrive. rustls by itself reads 4
-/// KiB at a time.
+/// KiB at a time. This holds about four full TLS records.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection from a client whose certificate, if it has one, is trusted.

@@ -22,10 +22,12 @@ use crate::tls::{
 };
 
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
-/// The default lifetime of a daemon's certificate.
+/// The default lifetime of a daemon's certificate. Balances how long a machine may stay off against
+/// how long a stolen certificate works.
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Number of earlier CAs that sign the newest one, so that those who trust only them still
-/// recognize a scheduler.
+/// recognize a scheduler. More would let a client miss more rotations, but each adds a certificate
+/// to the handshake.
 const CROSS_SIGNERS_MAX: usize = 16;
 
 /// The contents of `cluster.key`. Safe to debug-print.

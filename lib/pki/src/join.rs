@@ -13,7 +13,9 @@ use crate::tls::{Credentials, CredentialsError, certificate_pem, certificates};
 
 /// Starts every join token, so that secret scanners recognize one.
 const PREFIX: &str = "drayjoin_";
+/// 192 random bits, well above the 128 that rule out guessing.
 const SECRET_BYTES: usize = 24;
+/// Short enough to type, and with 40 bits, a collision among `JOIN_TOKENS_MAX` tokens is unlikely.
 pub const ID_CHARS: usize = 10;
 
 /// A join token. Safe to debug-print.

@@ -21,7 +21,8 @@ use crate::error::Error;
 
 /// Maximum size of a body that isn't streamed.
 const BODY_BYTES_MAX: usize = dray_api::manifest::TEXT_BYTES_MAX;
-/// How long all of a body that isn't streamed may take to arrive.
+/// How long all of a body that isn't streamed may take to arrive. Enough for [`BODY_BYTES_MAX`] at
+/// a little over 1 Mbit/s.
 const BODY_TIMEOUT: Duration =
     if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(30) };
 

@@ -24,9 +24,11 @@ use crate::response::json;
 /// The subprotocol that the server selects. A browser that offers its token as one needs the server
 /// to select another.
 const PROTOCOL: &str = "dray";
-/// Maximum size of a message from the client.
+/// Maximum size of a message from the client. Bounds a connection's memory, and is far above a
+/// chunk of terminal input.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// How long a client may take to read the last messages and to close its side.
+/// How long a client may take to read the last messages and to close its side. Generous for a slow
+/// link, and only meant to end a client that never does.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Passes messages to the handler. `None` ends its stream, while dropping the sender breaks it.

@@ -17,7 +17,8 @@ use crate::image_reader::{ImageReader, drop_page_cache};
 use crate::stream::StreamRecord;
 
 /// Maximum number of chunks that a volume's disk image is divided into for checksumming. Their
-/// checksums take 2 MiB.
+/// checksums take 2 MiB. Balances that memory against how much one changed block makes a large
+/// volume resend.
 const CHUNKS_MAX: u64 = 1 << 18;
 
 /// Placeholder checksum for a chunk of a disk image whose content is unknown. A real checksum is no

@@ -17,13 +17,15 @@ use crate::extents::{Extent, Extents};
 use crate::stream::{DATA_BYTES_MAX, StreamRecord};
 
 /// Number of extents to read ahead. Without readahead, many small extents would each wait for the
-/// disk in turn.
+/// disk in turn. Enough requests to keep an SSD busy.
 const READAHEAD_EXTENTS: usize = 64;
 
-/// Limits the readahead of large extents, behind which the task's own I/O would queue up.
+/// Limits the readahead of large extents, behind which the task's own I/O would queue up. A few
+/// milliseconds of a disk's time.
 const READAHEAD_BYTES: u64 = 1 << 20;
 
-/// Maximum bytes of a disk image that may stay in the page cache after they have been read.
+/// Maximum bytes of a disk image that may stay in the page cache after they have been read. More
+/// would take fewer system calls, but push out the tasks' own cache.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
 
 /// Reads a volume's disk image in one sequential pass. The image may be written to concurrently.

@@ -12,7 +12,8 @@ use crate::error::{VolumeIoError, failed};
 use crate::image_reader::drop_page_cache;
 use crate::stream::StreamRecord;
 
-/// Amount of dirty data in the page cache at which writeback is started.
+/// Amount of dirty data in the page cache at which writeback is started. More would write more
+/// efficiently, but lengthen the final sync and take memory.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
 
 /// A volume's disk image, open for writing the data and holes received from another node.

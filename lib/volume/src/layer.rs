@@ -49,11 +49,15 @@ const CAPACITY_BYTES_MAX: u64 = 8 << 40;
 /// How much of a writable layer is allocated in advance, for its journal, first inode table and
 /// first files. A container with few files then doesn't notice if the node's disk fills up.
 const PREALLOCATED_BYTES_MIN: u64 = 8 << 20;
+/// The most that is allocated in advance. Balances riding out a full disk against the space that
+/// each container holds unused.
 const PREALLOCATED_BYTES_MAX: u64 = 32 << 20;
 
 /// How often, and at which interval, a layer is tried to be made read-only. Between fork and exec,
-/// a child process holds the files that its parent was writing.
+/// a child process holds the files that its parent was writing. Together, they wait for two
+/// seconds, which is generous for that.
 const SEAL_ATTEMPTS: usize = 200;
+/// Short, because a fork's exec takes only milliseconds.
 const SEAL_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A directory with a layer's disk image (`image`) and its mount point (`files`). The directory can

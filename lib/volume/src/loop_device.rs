@@ -29,14 +29,15 @@ use crate::sys;
 /// The minor numbers that are set aside for volumes. The kernel counts from zero, and has 20 bits.
 pub const CHOSEN_MINORS: Range<u32> = 1 << 16..1 << 20;
 
-/// The delay between attempts to get a loop device that is being detached or removed.
+/// The delay between attempts to get a loop device that is being detached or removed. Short,
+/// because that takes the kernel only milliseconds, and a task may be frozen meanwhile.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Device number of `/dev/loop-control` (the kernel's devices.txt).
 const CONTROL_NUMBER: (u32, u32) = (10, 237);
 
 /// Maximum number of attempts to attach a loop device. Another process can take the free device
-/// first.
+/// first. With [`RETRY_DELAY`], they wait for up to a second.
 const ATTACH_ATTEMPTS: usize = 100;
 
 /// An error while attaching a volume's disk image to a loop device.

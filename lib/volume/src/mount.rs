@@ -36,7 +36,9 @@ pub const LOOP_MAJOR: u32 = 7;
 
 /// Number of attempts to unmount a busy volume, and the delay between them. Between fork and exec,
 /// a child process briefly holds all of its parent's open files, including those on a volume.
+/// Together, they wait for 200 ms, and a volume that is really in use fails that late.
 const UNMOUNT_ATTEMPTS: usize = 20;
+/// Short, because a fork's exec takes only milliseconds.
 const UNMOUNT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// An error while mounting, unmounting or operating on a mounted volume.

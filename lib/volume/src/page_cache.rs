@@ -21,10 +21,12 @@ use crate::sys;
 
 /// A part of a file counts as cached if a quarter of its pages are. Small reads would take longer.
 const PART_PAGES: usize = 64;
-/// How much of a file is examined at once, and how much is read at once.
+/// How much of a file is examined at once: 256 MiB, for which mincore(2) needs a buffer of 64 KiB.
 const WINDOW_PAGES: usize = 1 << 16;
+/// How much is read at once. Large enough for a disk's full speed, yet the task's own reads wait
+/// little behind it.
 const READ_BYTES: usize = 2 << 20;
-/// Bounds a listing's memory.
+/// Bounds a listing's memory. Fits tens of thousands of names.
 const LISTING_BYTES_MAX: usize = 4 << 20;
 
 /// Byte ranges, by the path in the volume.

@@ -17,10 +17,11 @@ use crate::sys;
 /// The pause after each step that frees blocks. Like the least size of a step below, it is a
 /// judgment: slower leaves more of the disk to tasks, but returns the space later.
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
+/// The least size of a step: 80 MiB per second at [`STEP_INTERVAL`].
 const STEP_BYTES_MIN: u64 = 8 << 20;
 /// Two minutes, because the scheduler already counts the space as free.
 const STEPS_MAX: u64 = 1200;
-/// A smaller image, or the rest of one, is freed at once.
+/// A smaller image, or the rest of one, is freed at once. That is too brief for tasks to notice.
 const GRADUAL_BYTES_MIN: u64 = 128 << 20;
 
 /// Takes an image that was opened for writing and then deleted, and frees its space in the

@@ -22,7 +22,8 @@ use twox_hash::XxHash3_64;
 use crate::VolumeRoundStats;
 use crate::blocks::to_usize;
 
-/// Maximum data length of one record in a volume stream.
+/// Maximum data length of one record in a volume stream. Large enough that headers and system calls
+/// cost little, and each side holds one in memory.
 pub(crate) const DATA_BYTES_MAX: u64 = 1 << 20;
 
 const HEADER_BYTES: usize = 32;

@@ -15,7 +15,8 @@ use crate::image_writer::ImageWriter;
 use crate::stream::{RecordReader, StreamError, StreamRecord};
 use crate::undo::UndoLog;
 
-/// How much a paced receiver writes between two syncs.
+/// How much a paced receiver writes between two syncs. Less makes more syncs, and more makes a
+/// task's own sync wait behind them.
 const PACED_BYTES: u64 = 512 << 10;
 
 /// An error while applying a round of changed blocks to the local copy of a volume.

@@ -28,7 +28,8 @@ use crate::blocks::BlockSet;
 use crate::counters::{CounterReading, DeviceCounters, Sectors};
 use crate::trace::{BlockTrace, SECTOR_BYTES};
 
-/// Size of the per-CPU trace ring buffer, which holds about 9,000 records.
+/// Size of the per-CPU trace ring buffer, which holds about 9,000 records. It is read every
+/// [`DRAIN_INTERVAL`], so it keeps up with about 900,000 writes per second.
 pub(crate) const TRACE_BUFFER_KIB: u32 = 512;
 
 /// How often the ftrace buffer of block writes is read in the background. It could otherwise
@@ -37,12 +38,15 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Number of attempts to match the traced block writes with the device's I/O counters, and the
 /// delay between them. Retries are needed because an ftrace record is briefly invisible if an
-/// interrupt wrote it while another record was being written.
+/// interrupt wrote it while another record was being written. That is rare and brief, so a few
+/// suffice.
 const AUDIT_ATTEMPTS: usize = 3;
+/// Far longer than writing a record takes, and short because the task may be frozen.
 const AUDIT_PAUSE: Duration = Duration::from_millis(1);
 
 /// Maximum number of attempts to read a block device's I/O counters at a moment when no request
-/// completes, to get an exact baseline. Each takes a few microseconds.
+/// completes, to get an exact baseline. Each takes a few microseconds. So all of them take only
+/// milliseconds.
 const BASELINE_ATTEMPTS: usize = 1000;
 
 /// An error while tracking the writes to a block device.

@@ -21,7 +21,8 @@ use crate::image_reader::{ImageReader, drop_page_cache};
 use crate::image_writer::ImageWriter;
 use crate::stream::{RecordReader, RecordWriter, StreamError, StreamRecord};
 
-/// How much new data waits in memory for one sync of the log.
+/// How much new data waits in memory for one sync of the log. Balances that memory against the
+/// number of syncs.
 const BATCH_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]

@@ -17,10 +17,12 @@ use crate::json::{self, unknown_value};
 use crate::tree::{self, Node, Position, Problem};
 use crate::{Object, descriptor, spec};
 
-/// Maximum size of a text with manifests, in bytes.
+/// Maximum size of a text with manifests, in bytes. The same as gRPC's default message limit, and
+/// it fits several of the largest secrets.
 pub const TEXT_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum number of documents that are applied together.
+/// Maximum number of documents that are applied together. They make one Raft entry, which delays
+/// all other writes. An ordinary application has far fewer.
 pub const DOCUMENTS_MAX: usize = 1000;
 
 /// Defines what depends on the list of kinds that a manifest can have. Those after `;` are

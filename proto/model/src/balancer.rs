@@ -28,7 +28,7 @@ pub struct BalancerSettings {
 impl BalancerSettings {
     /// The valid values of `eagerness`, which sets how aggressively the balancer migrates tasks.
     pub const EAGERNESS: RangeInclusive<u32> = 1..=5;
-    /// The default for how aggressively the balancer migrates tasks.
+    /// The default for how aggressively the balancer migrates tasks. The middle of the range.
     pub const DEFAULT_EAGERNESS: u32 = 3;
 }
 
@@ -150,14 +150,19 @@ pub struct MigrationHistory {
 }
 
 const HOUR_MS: u64 = 3_600_000;
-/// How long the balancer skips a task after its failed migrations.
+/// How long the balancer skips a task after its failed migrations. It grows quickly, because each
+/// attempt may freeze the task, and the cause is likely to last.
 const FAILURE_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_mins(2), 4, Duration::from_hours(24));
-/// Retry delay and attempt limit for a migration that would save a task from preemption.
+/// Retry delay for a migration that would save a task from preemption. Far shorter than
+/// [`FAILURE_BACKOFF`], because a pending task is waiting.
 const URGENT_RETRY_MS: u64 = 20_000;
+/// Attempt limit for a migration that would save a task from preemption. With [`URGENT_RETRY_MS`],
+/// the pending task waits for 40 seconds plus the attempts themselves.
 const URGENT_ATTEMPTS: u32 = 3;
 /// Cap on the freeze time recorded for a task's migration. Without it, one bogus report would make
-/// the task look too costly for the balancer to ever migrate again.
+/// the task look too costly for the balancer to ever migrate again. The same as a freeze's default
+/// timeout (`FREEZE_TIMEOUT_MS`).
 const FREEZE_MAX_MS: u64 = 30_000;
 
 impl MigrationHistory {

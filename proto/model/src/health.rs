@@ -43,12 +43,14 @@ pub struct Probe {
 impl Probe {
     /// The default probe interval. Kubernetes has the same.
     pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
-    /// The default timeout of a probe attempt.
+    /// The default timeout of a probe attempt. Twice Kubernetes' default, so that a busy node
+    /// causes fewer false failures.
     pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
     /// The default number of consecutive failures after which a probe counts as failed. Kubernetes
     /// has the same.
     pub const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
-    /// The default start period, during which probe failures are ignored.
+    /// The default start period, during which probe failures are ignored. Balances restarting a
+    /// slow starter against how late a stuck one is noticed.
     pub const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);
 
     /// Creates a probe with the default timing and failure threshold.

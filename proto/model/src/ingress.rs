@@ -22,7 +22,8 @@ pub const OPTIONS_CONFIG: &str = "ingress-options.dray-system";
 pub const OPTIONS_KEY: &str = "options";
 /// The port on which Caddy answers health checks, and says which configuration it has loaded.
 pub const STATUS_PORT: u16 = 2020;
-/// How long Caddy uses one answer to its DNS query for a workload's ready tasks.
+/// How long Caddy uses one answer to its DNS query for a workload's ready tasks. A stopping task
+/// waits for twice this, while each refresh is only a query to Caddy's own node.
 pub const TASKS_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sends the requests for a host and a path to the workload.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::duration;
 use crate::update::TaskFailure;
 
-/// Number of runs kept in a job's history.
+/// Number of runs kept in a job's history. As many as a workload's revisions (`REVISIONS_KEPT`).
 pub const RUNS_KEPT: usize = 10;
 
 /// Settings for a job's runs.

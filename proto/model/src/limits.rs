@@ -7,18 +7,20 @@ use serde::Serialize;
 /// Maximum [`stored_bytes`] of an object's labels and spec. Kubernetes allows as much for
 /// annotations.
 pub const SPEC_BYTES_MAX: u64 = 256 << 10;
-/// Maximum number of ports in all containers of a workload.
+/// Maximum number of ports in all containers of a workload. Each adds to the catalog and the
+/// firewall of every node. Fits a range of media ports.
 pub const PORTS_MAX: usize = 1024;
-/// Maximum number of volumes and host paths of a container.
+/// Maximum number of volumes and host paths of a container. Each adds to the freeze of a migration.
+/// An ordinary container has far fewer.
 pub const MOUNTS_MAX: usize = 64;
 /// Maximum size of the secrets and configs of a task, which its node keeps in memory. Each use
-/// counts.
+/// counts. This fits eight of the largest secrets.
 pub const TASK_SECRET_BYTES_MAX: usize = 4 << 20;
 /// Maximum [`stored_bytes`] of a user's command in the Raft log: the largest request, with its
 /// defaults.
 pub const COMMAND_BYTES_MAX: u64 = 8 << 20;
 /// Maximum size of what all namespaces store. Each task counts with its spec, so this also bounds
-/// assignments.
+/// assignments. Every scheduler keeps the state in memory, and sends it as one snapshot.
 pub const CLUSTER_BYTES_MAX: u64 = 256 << 20;
 /// Maximum size of a message that grows with the cluster's state: a snapshot or an assignment. It
 /// has room for nodes, events and statuses besides [`CLUSTER_BYTES_MAX`].

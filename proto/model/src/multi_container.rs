@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::assignment::TaskAssignment;
 use crate::spec::{Container, Port, Protocol, Template, VolumeMount};
 
-/// Maximum number of containers in a task.
+/// Maximum number of containers in a task. More than ordinary sidecars need, and each lengthens a
+/// migration's freeze.
 pub const CONTAINERS_MAX: usize = 16;
 
 impl Template {

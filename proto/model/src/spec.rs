@@ -650,7 +650,8 @@ pub struct RestartPolicy {
 }
 
 impl RestartPolicy {
-    /// The default restart limit for a job's container.
+    /// The default restart limit for a job's container. Enough for a transient failure, while a
+    /// broken job fails soon.
     pub const DEFAULT_JOB_RETRIES: u32 = 3;
 }
 
@@ -797,7 +798,8 @@ pub struct MigrationOverrides {
 }
 
 impl MigrationPolicy {
-    /// How long a migration without a `timeout` may make no progress.
+    /// How long a migration without a `timeout` may make no progress. Generous, because the task
+    /// keeps running meanwhile, and an abort wastes all that was sent.
     pub const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
     /// Applies a migration request's overrides to the workload's policy. The mode `never` cannot be

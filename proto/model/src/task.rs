@@ -162,8 +162,8 @@ impl TaskStatus {
     /// Whether a task is ready or once was. A working task can become unready, for example while
     /// its database is down.
     pub fn has_been_ready(&self) -> bool {
-        // The start time comes from the node's clock, and the readiness transition time from the
-        // scheduler's.
+        /// The start time comes from the node's clock, and the readiness transition time from the
+        /// scheduler's. Synchronized clocks differ by far less than this.
         const CLOCK_SKEW_MS: u64 = 2000;
         let TaskStatus { phase, since_ms, last_transition_ms, .. } = *self;
         self.is_ready()

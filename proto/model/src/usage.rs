@@ -22,6 +22,7 @@ const FINE_SLOT_MS: u64 = REPORT_INTERVAL_MS;
 /// Three hours in buckets of five minutes, which is the resolution of the traces that the balancer
 /// was tuned on (docs/load-balancing.md).
 const COARSE_SLOTS: usize = 36;
+/// The resolution of the traces that the balancer was tuned on.
 const COARSE_SLOT_MS: u64 = 300_000;
 const HISTORY_MS: u64 = COARSE_SLOTS as u64 * COARSE_SLOT_MS;
 
@@ -33,9 +34,10 @@ pub const SAMPLES: usize = 2 + COARSE_SLOTS;
 pub type DemandSeries = [f32; SAMPLES];
 
 /// The CPU utilization at which a node counts as saturated, so its tasks may demand more than they
-/// get.
+/// get. Just below 1, because an average over a report's interval rarely reaches it.
 pub const SATURATION_THRESHOLD: f32 = 0.95;
-/// The CPU pressure (PSI), in per mille, at which a task counts as waiting for CPU.
+/// The CPU pressure (PSI), in per mille, at which a task counts as waiting for CPU. On a saturated
+/// node, even a mostly idle task waits a little.
 const WAITING_PERMILLE: u32 = 100;
 /// Estimated ratio of demand to usage for a task that waits for CPU on a saturated node. The real
 /// demand can't be measured. With a larger factor, noise near saturation would trigger migrations.

@@ -33,21 +33,27 @@ use crate::signal::{UnknownSignal, signal_number};
 use crate::spec::{Container, MigrationPolicy, Template, VolumeMount, WorkloadKind, WorkloadSpec};
 use crate::update::{UpdateOrder, UpdatePolicy};
 
-/// Maximum number of replicas of a workload.
+/// Maximum number of replicas of a workload. As many as the largest single workload in
+/// docs/measured.md.
 pub const REPLICAS_MAX: u32 = 10_000;
-/// Maximum CPU request or limit of a container, in millicores.
+/// Maximum CPU request or limit of a container, in millicores. Above the largest expected node, so
+/// it catches a wrong unit.
 pub const CPU_MAX: u64 = 1_024_000;
-/// Minimum memory request or limit of a container, in bytes.
+/// Minimum memory request or limit of a container, in bytes. Hardly any process starts with less,
+/// so this catches a missing unit.
 pub const MEMORY_MIN: u64 = 4 << 20;
-/// Maximum memory request or limit of a container, in bytes.
+/// Maximum memory request or limit of a container, in bytes. The most that x86-64 Linux addresses
+/// with four-level paging.
 pub const MEMORY_MAX: u64 = 64 << 40;
-/// Maximum PID request or limit of a container.
+/// Maximum PID request or limit of a container. The kernel's `PID_MAX_LIMIT`.
 pub const PIDS_MAX: u64 = 4_194_304;
 
-/// Maximum number of checkpoints that a policy may keep per task.
+/// Maximum number of checkpoints that a policy may keep per task. Bounds the replicated state, in
+/// which each is a record.
 pub const CHECKPOINTS_MAX: u32 = 100;
 
-/// Lowest allowed bandwidth limit for a migration, in bytes per second.
+/// Lowest allowed bandwidth limit for a migration, in bytes per second. With less, even a small
+/// task would take minutes, so this catches a missing unit.
 pub const BANDWIDTH_MIN: u64 = 1 << 20;
 
 const SECOND: Duration = Duration::from_secs(1);

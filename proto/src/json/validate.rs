@@ -21,20 +21,26 @@ use dray_model::{CheckpointName, MigrationId, TaskId, Template};
 use crate::convert::ValidationError;
 use crate::messages::{AgentMessage, Hello, Report, SchedulerMessage, StoredCheckpoint};
 
-/// Maximum number of a node's addresses that the cluster records.
+/// Maximum number of a node's addresses that the cluster records. Far more than an ordinary machine
+/// has.
 const ADDRESSES_MAX: usize = 64;
-/// Maximum length of a container image reference or digest.
+/// Maximum length of a container image reference or digest. Fits the longest name (255), tag (128)
+/// and digest (71) together.
 const IMAGE_NAME_BYTES_MAX: usize = 512;
-/// Length to which status messages from a node are truncated.
+/// Length to which status messages from a node are truncated. Fits a long chain of errors, and
+/// bounds what a node adds to the Raft log.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Length to which the failure reason of a migration or checkpoint is truncated. The reason
-/// includes the tail of CRIU's log.
+/// includes the tail of CRIU's log. Hence four times [`MESSAGE_BYTES_MAX`].
 const FAILURE_BYTES_MAX: usize = 16 << 10;
-/// A migration blocker may quote a task's file names.
+/// A migration blocker may quote a task's file names. This fits its explanation and a long path.
 const BLOCKER_CHARS_MAX: usize = 1000;
+/// Well above the 64 digits of a SHA-256 digest.
 const DIGEST_BYTES_MAX: usize = 256;
+/// A reason is one identifier.
 const REASON_BYTES_MAX: usize = 64;
-/// Maximum number of a node's failing probes that the cluster records.
+/// Maximum number of a node's failing probes that the cluster records. Far above the built-in
+/// probes and a node's shares.
 const PROBES_MAX: usize = 100;
 /// Reported times are capped, so that adding a duration to one can't overflow.
 const TIME_MS_MAX: u64 = u64::MAX / 1000;

@@ -10,7 +10,8 @@ use crate::node::{Diagnostic, MergeMode};
 /// Maximum size of the trees of one text, in bytes, counting every expansion of a YAML alias. That
 /// is room for a quarter of a million values.
 const TREE_BYTES_MAX: usize = 18 << 20;
-/// Maximum nesting depth of values. It bounds the recursion of every function on a tree.
+/// Maximum nesting depth of values. It bounds the recursion of every function on a tree. Several
+/// times the depth of a manifest.
 const DEPTH_MAX: usize = 32;
 
 type Node = crate::node::Node<Positions>;

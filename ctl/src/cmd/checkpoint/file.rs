@@ -22,7 +22,8 @@ use crate::output::text::bytes;
 use crate::output::{Format, Printer};
 use crate::stream::{download, upload};
 
-/// Maximum size of a gRPC message in the stream that downloads a checkpoint file.
+/// Maximum size of a gRPC message in the stream that downloads a checkpoint file. The same as a
+/// scheduler accepts from an agent (`AGENT_MESSAGE_BYTES_MAX`).
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 const CHECKPOINT_EXTENSION: &str = "ckpt";
 

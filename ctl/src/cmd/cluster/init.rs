@@ -29,9 +29,11 @@ use crate::token::context_of;
 use crate::wait::run_repeatable_steps;
 
 const FIRST_SCHEDULER_CONFIG: &str = "id = 1\ncluster_cidr = '10.88.0.0/16'";
+/// Longer than other tokens' default, because a new cluster's administrator may have no other.
 const ADMIN_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 const DEFAULT_CONTEXT: &str = "dray";
-/// Timeout for finding out whether this machine reaches the new scheduler at an address.
+/// Timeout for finding out whether this machine reaches the new scheduler at an address. Allows for
+/// lost SYNs and a first election, but each unreachable address takes this long.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\

@@ -19,6 +19,7 @@ use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::wait::{WaitFlags, with_timeout};
 
+/// A fraction of the leader's `ROTATION_INTERVAL`, so that each step shows promptly.
 const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) const KEY_HELP: &str = "\

@@ -23,6 +23,7 @@ use crate::output::{Printer, enum_name};
 use crate::stream::container::ReportFormat;
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
 
+/// As often as the leader advances a maintenance.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) const REBOOT_HELP: &str = "\

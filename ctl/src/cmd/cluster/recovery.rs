@@ -17,10 +17,12 @@ use crate::output::{Format, Printer};
 use crate::render::status::has_leader;
 
 /// How long to wait for the nodes' reports. An agent tries one scheduler per second, or in three if
-/// it times out.
+/// it times out. So this lets each try all of five schedulers.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+/// A fraction of the second between an agent's attempts, so that polling adds little to the wait.
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A large cluster can have more differences than fit into a gRPC message of the default size.
+/// A large cluster can have more differences than fit into a gRPC message of the default size. This
+/// is as much as all namespaces may store (`CLUSTER_BYTES_MAX`).
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 const RECOVER_HELP: &str = "\

@@ -31,12 +31,15 @@ use crate::render;
 use crate::render::status::StatusView;
 use crate::render::view::versions;
 
-/// Per-request timeout when `--timeout` isn't set.
+/// Per-request timeout when `--timeout` isn't set. Longer than the eight seconds for which a
+/// scheduler waits for a leader, so that its error gets into the bundle.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter timeout for a support bundle's remaining API requests once one has timed out.
+/// Shorter timeout for a support bundle's remaining API requests once one has timed out. Enough for
+/// a working scheduler, while a broken cluster's many timeouts don't add up to minutes.
 const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of bytes that a support bundle includes from the end of each scheduler or node
-/// agent log.
+/// agent log. Balances how far back the log reaches against a bundle that can still be attached to
+/// an issue.
 const DAEMON_LOG_BYTES: u64 = 8 << 20;
 
 /// Collects diagnostic data into a support bundle.

@@ -6,9 +6,10 @@ use dray_proto::v1::Task;
 use crate::object::{DebugPriority, Object};
 
 /// Maximum number of cluster objects of each kind whose `describe` output goes into a support
-/// bundle.
+/// bundle. Each takes several requests, and more examples of one problem add little.
 pub(super) const MAX_DESCRIBED_PER_KIND: usize = 100;
-/// Maximum number of tasks whose logs go into a support bundle.
+/// Maximum number of tasks whose logs go into a support bundle. At `MAX_LOG_BYTES` each, that many
+/// logs take 50 MiB.
 pub(super) const MAX_TASK_LOGS: usize = 200;
 
 /// Selects the failed or unfinished cluster objects whose `describe` output goes into a support

@@ -8,7 +8,8 @@ use crate::image::details::{HistoryEntry, ImageDetails};
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
 
-/// Number of characters of a build command that `image history` shows without `-o wide`.
+/// Number of characters of a build command that `image history` shows without `-o wide`. It leaves
+/// part of a wide terminal for the other columns.
 const COMMAND_WIDTH: usize = 70;
 
 /// Arguments shared by `image inspect` and `image history`.

@@ -20,16 +20,20 @@ use tokio::task::JoinHandle;
 
 use crate::stream::forward::accept;
 
-/// Timeout for one connection attempt to a node.
+/// Timeout for one connection attempt to a node. The node is on this machine, so it answers at once
+/// or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the port forwarder keeps retrying if no node accepts a connection to a published port.
-/// The port may have just been published, or its task just replaced.
+/// The port may have just been published, or its task just replaced. Longer than either takes, but
+/// a client of a dead service waits this long.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before trying all nodes again after none accepted a connection to a published port.
+/// Delay before trying all nodes again after none accepted a connection to a published port. Short,
+/// because a client is waiting, and a local attempt costs little.
 const DIAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Delay before retrying to bind a port that another process is using.
+/// Delay before retrying to bind a port that another process is using. The user must stop that
+/// process first, so more frequent attempts would gain little.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before reopening the workload watch.
+/// Delay before reopening the workload watch. About as long as an election takes.
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const INGRESS_PORTS: [u16; 2] = [80, 443];

@@ -31,12 +31,14 @@ use crate::output::Printer;
 use crate::output::progress::step;
 use crate::render::status::is_ready;
 
-/// Number of machines that become schedulers by default.
+/// Number of machines that become schedulers by default. The fewest that survive the loss of one.
 const DEFAULT_SCHEDULER_COUNT: usize = 3;
 /// How long after its first registration a node counts as being added, and so may become a
-/// scheduler by default.
+/// scheduler by default. Time to repeat an interrupted `node add`, while an established node never
+/// changes its role unasked.
 const NEW_NODE_MS: u64 = 15 * 60_000;
-/// Time within which the leader misses the heartbeats of a node that has changed its address.
+/// Time within which the leader misses the heartbeats of a node that has changed its address. Four
+/// times the default time after which a silent node is lost.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const EXAMPLES: &str = "\

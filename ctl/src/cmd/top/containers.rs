@@ -17,7 +17,7 @@ use crate::output::text::bytes;
 use crate::output::{Printer, Scope};
 use crate::stream::container::{ReportFormat, container_client};
 
-/// Interval between two samples of the containers' resource usage.
+/// Interval between two samples of the containers' resource usage. The same as in `docker stats`.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
 /// ANSI sequence that moves the cursor home and clears the screen.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";

@@ -27,7 +27,8 @@ use crate::wait::{EXIT_INTERRUPTED, WaitFlags, WatchCache, unless_interrupted, w
 
 /// How many digits of a backup's ID are shown, as by restic.
 const SHORT_ID_LEN: usize = 8;
-/// How often a restore starts, if its scheduler keeps failing in the middle.
+/// How often a restore starts, if its scheduler keeps failing in the middle. Enough for a failover,
+/// and few because each attempt starts over.
 const RESTORE_ATTEMPTS_MAX: u32 = 3;
 
 pub(super) const BACKUP_EXAMPLES: &str = "\

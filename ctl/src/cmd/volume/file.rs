@@ -26,7 +26,8 @@ use crate::stream::container::next;
 use crate::stream::download;
 use crate::wait::unless_interrupted;
 
-/// Maximum number of volume bytes per gRPC message.
+/// Maximum number of volume bytes per gRPC message. Large enough that the cost per message doesn't
+/// matter, and well within gRPC's default limit of 4 MiB.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Exports a volume to `file`, or to stdout if there is none.

@@ -5,7 +5,7 @@ use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1::{LogLine, Stream};
 
 /// Length at which a log line is emitted even though its newline hasn't arrived, to bound memory
-/// use.
+/// use. Far above any real line, so that those are never split.
 const MAX_LINE_BYTES: usize = 64 << 20;
 
 /// Reassembles log lines from fragments. Buffers the incomplete line of stdout and of stderr, each

@@ -65,9 +65,10 @@ const PULL_POLICIES: [(&str, &str); 8] = [
 /// Docker's default `interval` and `timeout` for a health check.
 const DEFAULT_HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum health check start period. Dray stops unhealthy containers but Docker never does, so
-/// many Compose files give a database too little time to start.
+/// many Compose files give a database too little time to start. Five minutes are generous for
+/// initializing one.
 const START_PERIOD_MIN: Duration = Duration::from_secs(300);
-/// Maximum `failureThreshold` of a probe.
+/// Maximum `failureThreshold` of a probe. The same as the model's `FAILURES_MAX`.
 const FAILURE_THRESHOLD_MAX: u64 = 100;
 
 /// Sets the container's name, image and pull policy, and records the image's build if it has one.

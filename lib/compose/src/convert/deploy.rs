@@ -10,7 +10,8 @@ use crate::short_syntax::{RestartMode, parse_restart};
 
 pub(super) const STEPS: &[ConvertStep] = &[kind, update, restart, stop, placement];
 
-/// An `update.parallelism` high enough to replace all tasks at once.
+/// An `update.parallelism` high enough to replace all tasks at once. No workload has more
+/// (`REPLICAS_MAX`).
 const ALL_AT_ONCE: u64 = 10_000;
 
 /// Sets the workload's type and its number of replicas. A service that another one waits for to

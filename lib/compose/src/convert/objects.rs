@@ -11,7 +11,7 @@ use crate::node::{Node, Result, choice, resolve_path};
 use crate::read::dotenv;
 use crate::{External, Manifest};
 
-/// Maximum size of a Secret or Config.
+/// Maximum size of a Secret or Config. The same as the model's `SECRET_BYTES_MAX`.
 pub(super) const OBJECT_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ use crate::limits::ENTRIES_MAX;
 use crate::node::{Node, Result, choice};
 use crate::report::Diagnostics;
 
-/// Maximum number of ports in a port range.
+/// Maximum number of ports in a port range. A workload can't have more (`PORTS_MAX`).
 const PORT_RANGE_MAX: usize = 1024;
 
 /// Adds a service's ports to the container `to`, each combination of port and protocol once.

@@ -4,7 +4,8 @@ use crate::inputs::{Scope, TEXT_BYTES_MAX};
 use crate::node::{Node, Value};
 use crate::report::Diagnostics;
 
-/// Maximum nesting depth of braces in a `${...}` variable interpolation.
+/// Maximum nesting depth of braces in a `${...}` variable interpolation. It bounds the recursion,
+/// far above the two or three levels of real files.
 const NESTING_MAX: usize = 32;
 
 /// Returns the value of a variable, if it is set.

@@ -9,7 +9,7 @@ use crate::limits::{Budget, DOCUMENT_BYTES, VALUE_BYTES, check_shape};
 use crate::node::{ComposeFile, Node, Result, SourceLocation, Value};
 
 /// Maximum length of a value's path. A key may be megabytes long, and is repeated in every path
-/// below it.
+/// below it. This fits any ordinary path.
 const FIELD_CHARS_MAX: usize = 200;
 
 type ParsedNode = dray_yaml::Node<Positions>;

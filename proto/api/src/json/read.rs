@@ -13,7 +13,8 @@ use crate::API_VERSION;
 use crate::descriptor::{DURATION, STRING_LIST, TIMESTAMP, is_object, is_required, value_names};
 use crate::tree::{Node, Position, Problem, Value as Tree};
 
-/// Maximum number of problems that are reported for one message.
+/// Maximum number of problems that are reported for one message. More than a person fixes at once,
+/// and it bounds the work on hostile input.
 const PROBLEMS_MAX: usize = 100;
 
 const MAPPING: &str = "a mapping: one `name: value` per line";

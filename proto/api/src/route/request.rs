@@ -12,7 +12,7 @@ use super::{Captures, Input, Parameter, Route, START, nested};
 use crate::json;
 use crate::tree::{self, Node, Problem, Value as Tree};
 
-/// Maximum number of parameters in a query string.
+/// Maximum number of parameters in a query string. Far more than a request has fields.
 const PARAMETERS_MAX: usize = 1000;
 
 impl Route {

@@ -19,10 +19,12 @@ use dray_proto::convert::ValidationError;
 use dray_proto::time::{WireTime, duration};
 use dray_proto::v1 as wire;
 
-/// Maximum number of violations that are reported for one spec.
+/// Maximum number of violations that are reported for one spec. More than a person fixes at once,
+/// and it bounds the work on hostile input.
 const VIOLATIONS_MAX: usize = 100;
 
-/// Maximum length of any list in a spec. Validation compares the items of some lists pairwise.
+/// Maximum length of any list in a spec. Validation compares the items of some lists pairwise. This
+/// keeps that to about a million comparisons.
 const ITEMS_MAX: usize = 1024;
 
 /// A model type that is stored in a protobuf field of the type `W`.

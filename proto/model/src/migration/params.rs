@@ -41,8 +41,11 @@ pub struct MigrationParams {
 }
 
 /// How long a task may stay frozen after pre-copy has converged before the migration is aborted.
+/// About three times the slowest freeze of PostgreSQL with CRIU in docs/measured.md.
 const FREEZE_TIMEOUT_MS: u64 = 30_000;
 /// The predicted freeze time up to which no migration is refused, unless the user has set a limit.
+/// With less, large tasks couldn't be drained by default, and with more, their clients would time
+/// out.
 const PREDICTED_FREEZE_MS_MAX: u64 = 5_000;
 
 /// Returns the longest predicted freeze that isn't refused. A prediction can be off by a factor of

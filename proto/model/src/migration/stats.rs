@@ -117,9 +117,14 @@ impl MigrationStats {
     /// Truncates the statistics to sizes that no real migration exceeds, so that a node can't bloat
     /// the replicated state.
     pub fn bound(&mut self) {
+        /// Bounds what a node can add to the replicated state. Far more steps than a migration has.
         const STEPS_MAX: usize = 256;
+        /// Far longer than the names that an agent uses.
         const STEP_NAME_BYTES_MAX: usize = 128;
+        /// Bounds what a node can add to the replicated state. Far more rounds than a converging
+        /// migration takes.
         const ROUNDS_MAX: usize = 2048;
+        /// Fits a few sentences.
         const REASON_BYTES_MAX: usize = 512;
 
         self.steps.truncate(STEPS_MAX);

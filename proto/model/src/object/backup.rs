@@ -10,6 +10,7 @@ use crate::selector::Selector;
 use crate::validate::Violations;
 
 const YEAR: Duration = Duration::from_hours(365 * 24);
+/// Far longer than a real selector or repository URL.
 const TEXT_BYTES_MAX: usize = 1024;
 /// How a repository may start. restic's other backends run a program, or read their credentials
 /// from a file.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::is_label;
 use crate::validate::Violations;
 
-/// Maximum number of addresses in one pool.
+/// Maximum number of addresses in one pool. A /20, which keeps the search for a free address short.
 const ADDRESSES_MAX: u64 = 4096;
 
 /// The desired state of a pool of floating IPs.

@@ -13,8 +13,10 @@ use crate::validate::Violations;
 pub const ROOT: &str = "root";
 /// The user that a new cluster has.
 pub const FIRST_ADMIN: &str = "admin";
-/// Maximum number of unexpired tokens of one user.
+/// Maximum number of unexpired tokens of one user. Bounds the replicated state. Far more than one
+/// user's machines and pipelines need.
 pub const TOKENS_MAX: usize = 100;
+/// Ten years: as good as forever for those who want that, yet every token has an expiry.
 pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// What a user may do. Each role includes the ones before it.

@@ -9,11 +9,16 @@ use super::{DAY, HOUR, Violations};
 use crate::health::{Health, Hook, Probe, ProbeCheck};
 use crate::spec::Container;
 
+/// More frequent probes would keep a node busy, and detect hardly anything sooner.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// With less, even a healthy container would fail by waiting for a CPU.
 const PROBE_TIMEOUT_MIN: Duration = Duration::from_millis(10);
+/// Far more than a health check needs.
 const HEADERS_MAX: usize = 32;
+/// Far above a useful threshold. A slow start has `startPeriod` instead.
 const FAILURES_MAX: u32 = 100;
-/// Maximum length of an HTTP path, a header name or value, or a gRPC service name, in bytes.
+/// Maximum length of an HTTP path, a header name or value, or a gRPC service name, in bytes. Fits a
+/// bearer token.
 const TEXT_MAX: usize = 1024;
 
 pub(super) fn check_health(found: &mut Violations<'_>, container: &Container) {

@@ -6,8 +6,11 @@ use crate::ids::is_label;
 use crate::ingress::{IngressRoute, TlsMode};
 use crate::spec::WorkloadSpec;
 
+/// All routes share one secret of limited size. An ordinary workload has far fewer.
 const ROUTES_MAX: usize = 32;
+/// The longest DNS name (RFC 1035).
 const TEXT_BYTES_MAX: usize = 253;
+/// An eighth of what one host's section may take (`SECTION_BYTES_MAX`), so that several routes fit.
 const DIRECTIVES_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn check_ingress(found: &mut Violations<'_>, spec: &WorkloadSpec) {

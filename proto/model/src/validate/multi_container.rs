@@ -6,7 +6,7 @@ use crate::multi_container::CONTAINERS_MAX;
 use crate::spec::{Container, Template, VolumeMount};
 
 /// Maximum length of a container name in a multi-container task. The name becomes part of directory
-/// names.
+/// names. The limit keeps those, with the task's name, well below the kernel's 255 bytes.
 const CONTAINER_NAME_MAX: usize = 40;
 
 /// Validates the number of a task's containers, and the settings of each that depend on the other

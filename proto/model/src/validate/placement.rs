@@ -8,9 +8,11 @@ use crate::placement::{Affinity, Autoscaling};
 use crate::selector::{Selector, contradiction};
 use crate::spec::{Template, WorkloadKind, WorkloadSpec};
 
-/// Maximum number of placement rules of one kind. Each rule is evaluated against every node.
+/// Maximum number of placement rules of one kind. Each rule is evaluated against every node. A
+/// person writes fewer.
 const RULES_MAX: usize = 16;
-/// Maximum length of a node label selector, in bytes.
+/// Maximum length of a node label selector, in bytes. Fits a dozen long labels, and bounds the work
+/// per node.
 const SELECTOR_BYTES_MAX: usize = 1024;
 
 /// Checks the placement rules, lease and autoscaling settings of the workload `name`.

@@ -12,7 +12,8 @@ const OPEN_FILES: std::ops::RangeInclusive<u64> = 64..=1 << 30;
 /// seconds, during which its process can't be frozen or killed.
 const IO_BPS_MIN: MemoryBytes = MemoryBytes(1 << 20);
 const IOPS_MIN: u32 = 10;
-/// Maximum number of tmpfs mounts per container.
+/// Maximum number of tmpfs mounts per container. Each takes a device number and adds to a freeze.
+/// An ordinary container has far fewer.
 const TMPFS_MAX: usize = 32;
 /// Minimum tmpfs size: one page. The kernel treats a size of zero as unlimited.
 const TMPFS_BYTES_MIN: u64 = 4096;

@@ -9,11 +9,14 @@ use super::{
 use crate::secret::{SecretEntries, SecretId, SecretKind, SecretRef};
 use crate::spec::Container;
 
-/// Maximum total size of a secret's values, in bytes.
+/// Maximum total size of a secret's values, in bytes. In base64, it still fits into one Raft
+/// message of 1 MiB.
 pub const SECRET_BYTES_MAX: usize = 512 << 10;
-/// Maximum number of keys in a secret.
+/// Maximum number of keys in a secret. Each becomes a file of at least a page, so this many take at
+/// least 1 MiB of a node's memory.
 pub const SECRET_KEYS_MAX: usize = 256;
-/// Maximum number of secret and config mounts (`files` entries) per container.
+/// Maximum number of secret and config mounts (`files` entries) per container. As many as its other
+/// mounts (`MOUNTS_MAX`).
 const FILES_MAX: usize = 64;
 
 const NAME_RULE: &str = "name must be 1 to 63 characters of a-z, 0-9 and '-'";

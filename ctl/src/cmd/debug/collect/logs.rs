@@ -15,10 +15,13 @@ use crate::cmd::debug::tail::LogTail;
 use crate::output::text::rfc3339;
 use crate::stream::logs::read;
 
-/// Maximum number of lines of each container log in a support bundle.
+/// Maximum number of lines of each container log in a support bundle. Balances the context of a
+/// failure against the bundle's size.
 const MAX_LOG_LINES: u64 = 1000;
+/// About 256 bytes for each of [`MAX_LOG_LINES`] lines.
 const MAX_LOG_BYTES: usize = 256 << 10;
-/// Total time budget for collecting task logs.
+/// Total time budget for collecting task logs. Balances a complete bundle against how long the user
+/// waits for dead nodes.
 const LOG_COLLECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Identifies one container log to include in a support bundle.

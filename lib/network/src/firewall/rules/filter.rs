@@ -13,11 +13,14 @@ use crate::firewall::FirewallRules;
 use crate::node::{NodeSpec, WIREGUARD_LINK};
 
 /// Maximum number of external connections per task. By default, conntrack holds 262,144 entries in
-/// total.
+/// total. So one task gets an eighth.
 const CONNECTIONS_MAX: u32 = 32_768;
 
-/// Per-task DNS limits: UDP queries per second, and concurrent TCP connections to the resolver.
+/// Per-task limit on UDP queries to the resolver. About 15 % of what a node's server answered in
+/// docs/measured.md.
 const DNS_QUERIES_PER_SECOND_MAX: u32 = 2000;
+/// Per-task limit on TCP connections to the resolver. As many as a task may have forwarded queries
+/// (`MAX_QUERIES_PER_CLIENT`).
 const DNS_CONNECTIONS_MAX: u32 = 100;
 
 /// Where clouds serve a machine's credentials and user data: at link-local addresses (RFC 3927),
