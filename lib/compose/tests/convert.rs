@@ -242,6 +242,18 @@ fn override_replaces_commands_and_mounts_and_appends_ports() {
 }
 
 #[test]
+fn service_that_is_named_like_a_field_is_merged_like_any_other() {
+    let first = "services: {args: {image: i, ports: [1]}}";
+    let second = "services: {args: {ports: [2]}}";
+
+    let project = project(&[first, second]).unwrap();
+
+    let manifest = json!(project.workload("args").unwrap().manifest);
+    let ports = &manifest["spec"]["template"]["containers"][0]["ports"];
+    assert_eq!(*ports, json!([{"port": 1}, {"port": 2}]));
+}
+
+#[test]
 fn warnings_and_fields_keep_source_lines() {
     let project = project(&[&service(
         "logging: {driver: x}\n    privileged: false\n    ports:\n    - 1:1\n    - 2:2",

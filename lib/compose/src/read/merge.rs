@@ -38,6 +38,10 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
                     // A variable without a value inherits the caller's value, so null overrides
                     // too.
                     "environment" | "args" => *base.slot(&name) = value,
+                    // The user chooses these names, so a service may be called `environment`.
+                    "services" | "networks" | "volumes" | "secrets" | "configs" | "depends_on" => {
+                        merge(base.slot(&name), value);
+                    }
                     _ => merge_at(&name, base.slot(&name), value),
                 }
             }
