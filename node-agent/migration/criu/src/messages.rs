@@ -206,8 +206,8 @@ messages! {
     PageRun<'a> {
         required start: u64 = 1;
         required legacy_count: u64 = 2;
-        required flags: u32 = 4;
-        required count: u64 = 5;
+        optional flags: u32 = 4;
+        optional count: u64 = 5;
     }
 }
 

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use dray_criu::messages::{Memory, PageRun, PagemapHead, mapping_status};
@@ -94,19 +95,9 @@ fn read_dumped_memory(
     // its offset in the file, and those inside it. The pagemap's first entry is its header.
     let mut file_offset = 0_u64;
     let mut present_bytes = 0_u64;
-    for run in pagemap.entries().skip(1) {
-        let run: PageRun<'_> = run?;
-        if run.flags()? & IS_PRESENT != 0 {
-            let run_start = run.start()?;
-            // CRIU's image format has an older and a newer field for the number of pages.
-            let pages = run.count()?.max(run.legacy_count()?);
-            let run_end = run_start.saturating_add(pages.saturating_mul(PAGE_BYTES));
-
-            let bytes_below = run_end.min(start).saturating_sub(run_start);
-            let bytes_inside = run_end.min(end).saturating_sub(run_start.max(start));
-            file_offset = file_offset.saturating_add(bytes_below);
-            present_bytes = present_bytes.saturating_add(bytes_inside);
-        }
+    for run in present_runs(pagemap.entries().skip(1))? {
+        file_offset += run.end.min(start).saturating_sub(run.start);
+        present_bytes += run.end.min(end).saturating_sub(run.start.max(start));
     }
 
     if present_bytes != bytes || bytes > VDSO_BYTES_MAX {
@@ -118,6 +109,42 @@ fn read_dumped_memory(
     images.read_at(&format!("pages-{pages_id}"), file_offset, &mut memory)?;
 
     Ok(Some(memory))
+}
+
+/// Returns the address ranges of a pagemap whose pages are in the pages file, in the file's order.
+///
+/// Refuses what CRIU might read differently, because it could then restore other bytes than those
+/// that were validated.
+fn present_runs<'a>(
+    runs: impl Iterator<Item = Result<PageRun<'a>, MalformedMessage>>,
+) -> Result<Vec<Range<u64>>, ImageValidationError> {
+    let mut present = Vec::new();
+    let mut previous_end = 0;
+    // CRIU before 4.2 reads only the legacy count, so it must see the same runs, or no page at all.
+    let mut legacy_counts_agree = true;
+    let mut legacy_counts_are_zero = true;
+
+    for run in runs {
+        let run = run?;
+        let legacy_count = run.legacy_count()?;
+        let count = run.count()?.unwrap_or(legacy_count);
+        legacy_counts_agree &= legacy_count == count;
+        legacy_counts_are_zero &= legacy_count == 0;
+
+        let start = run.start()?;
+        let end = count.checked_mul(PAGE_BYTES).and_then(|bytes| start.checked_add(bytes));
+        let end = end.ok_or(MalformedMessage::Corrupt)?;
+        require!(start >= previous_end, "a pagemap's entries overlap or are out of order");
+        previous_end = end;
+
+        // CRIU takes a run without flags to be present (`init_compat_pagemap_entry`).
+        if run.flags()?.is_none_or(|flags| flags & IS_PRESENT != 0) {
+            present.push(start..end);
+        }
+    }
+
+    require!(legacy_counts_agree || legacy_counts_are_zero, "a pagemap has ambiguous page counts");
+    Ok(present)
 }
 
 /// Returns whether CRIU can patch this dumped vDSO without writing outside of it.
@@ -188,7 +215,44 @@ fn only<T>(mut all: impl Iterator<Item = T>) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use dray_criu::wire::{Message, RawMessage};
+
     use super::*;
+
+    /// A run's first page, legacy count, flags and count.
+    type Run = (u64, u64, Option<u32>, Option<u64>);
+
+    /// Returns the first and the last page, exclusive, of each present run, or `None` if refused.
+    fn present_pages(runs: &[Run]) -> Option<Vec<(u64, u64)>> {
+        let encode = |&(first, legacy_count, flags, count): &Run| {
+            let mut raw = RawMessage::parse(&[]).unwrap();
+            raw.set(1, [first * PAGE_BYTES]);
+            raw.set(2, [legacy_count]);
+            raw.set(4, flags);
+            raw.set(5, count);
+            Ok(PageRun::from_raw(raw))
+        };
+        let present = present_runs(runs.iter().map(encode)).ok()?;
+        Some(present.iter().map(|run| (run.start / PAGE_BYTES, run.end / PAGE_BYTES)).collect())
+    }
+
+    #[test]
+    fn pagemap_is_read_as_criu_reads_it_or_refused() {
+        let present = Some(IS_PRESENT);
+        let without_flags = [(1, 2, None, None), (3, 1, Some(0), None), (8, 1, present, None)];
+        assert_eq!(present_pages(&without_flags), Some(vec![(1, 3), (8, 9)]));
+        assert_eq!(present_pages(&[(1, 0, present, Some(2))]), Some(vec![(1, 3)]));
+
+        for forged in [
+            [(8, 1, present, None), (1, 1, present, None)],
+            [(1, 2, present, None), (2, 1, present, None)],
+            [(1, 5, present, Some(1)), (8, 1, present, Some(1))],
+            [(1, 0, present, Some(1)), (8, 1, present, None)],
+            [(1, 0, present, Some(1)), (8, 0, present, Some(u64::MAX))],
+        ] {
+            assert_eq!(present_pages(&forged), None, "{forged:?}");
+        }
+    }
 
     #[test]
     fn host_vdso_passes_symbol_check() {
