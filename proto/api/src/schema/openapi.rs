@@ -204,7 +204,8 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
             json!({ "description": output.comment(), "content": { JSON: { "schema": schema } } })
         }
         Output::Lines => {
-            let content = if route.has_content() {
+            // A client that accepts bytes gets the messages' raw payload instead of the lines.
+            let media_types = if route.has_content() {
                 json!({ NDJSON: line, BYTES: {} })
             } else {
                 json!({ NDJSON: line })
@@ -212,7 +213,7 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
             json!({
                 "description": "One message per line. If the call fails midway, the last line is \
                                 the error.",
-                "content": content,
+                "content": media_types,
             })
         }
         Output::Download => {

@@ -433,32 +433,32 @@ fn plan_swaps(state: &State, id: &VolumeId, to: &VolumeId) -> Result<Vec<Swap>, 
     Ok(swaps)
 }
 
-/// Refuses `swap` if the attached volume or the one that it replaces is in use, if the attached
+/// Refuses `swap` if the incoming volume or the one that it replaces is in use, if the incoming
 /// volume is on a deleted node, or if a task would end up with volumes on two nodes. `all_swaps`
 /// are all swaps of the same command, including `swap`.
 fn check_swap(state: &State, swap: &Swap, all_swaps: &[Swap]) -> Result<(), Refusal> {
-    let attached = &swap.volume;
+    let incoming = &swap.volume;
     let replaced = state.volume(&swap.new_id);
     if let Some(replaced) = replaced {
         check_unused(state, replaced)?;
     }
-    check_unused(state, attached)?;
+    check_unused(state, incoming)?;
 
-    if state.node(&attached.node).is_none() {
+    if state.node(&incoming.node).is_none() {
         let why = format!(
             "is on deleted node {}; run `clusterctl get volumes -n {}` to list other volumes",
-            attached.node,
-            attached.id.task.namespace()
+            incoming.node,
+            incoming.id.task.namespace()
         );
-        return Err(Refusal::VolumeUnavailable { id: attached.id.clone(), why });
+        return Err(Refusal::VolumeUnavailable { id: incoming.id.clone(), why });
     }
 
-    check_same_node(state, all_swaps, attached, &swap.new_id.task)?;
-    // If the attached volume comes from a task, that task gets the replaced one in return.
+    check_same_node(state, all_swaps, incoming, &swap.new_id.task)?;
+    // If the incoming volume comes from a task, that task gets the replaced one in return.
     if let Some(replaced) = replaced
-        && !attached.id.is_detached()
+        && !incoming.id.is_detached()
     {
-        check_same_node(state, all_swaps, replaced, &attached.id.task)?;
+        check_same_node(state, all_swaps, replaced, &incoming.id.task)?;
     }
 
     Ok(())

@@ -46,7 +46,7 @@ impl CheckedProject {
         state: &State,
         is_dry_run: bool,
     ) -> Result<CheckedProject, Status> {
-        let project = CheckedProject::validate(converted, documents, state, is_dry_run)?;
+        let project = CheckedProject::assemble(converted, documents, state, is_dry_run)?;
 
         let mut violations = project.foreign_objects(state);
         violations.extend(project.missing_externals(state));
@@ -61,13 +61,15 @@ impl CheckedProject {
         state: &State,
     ) -> Result<CheckedProject, Status> {
         let is_dry_run = true;
-        let project = CheckedProject::validate(converted, documents, state, is_dry_run)?;
+        let project = CheckedProject::assemble(converted, documents, state, is_dry_run)?;
 
         check_violations(project.foreign_objects(state))?;
         Ok(project)
     }
 
-    fn validate(
+    /// Turns the project and `documents` into validated items, and finds the orphans. Checks neither
+    /// ownership nor external secrets. In a dry run, built images needn't exist yet.
+    fn assemble(
         converted: Project,
         documents: Vec<wire::Document>,
         state: &State,
