@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
-use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
+use dray_e2e::manifest::{COUNTER_SCRIPT, shell, without_min_ready};
 use dray_e2e::wait;
 
 use crate::{THREE_NODES, TWO_NODES};
@@ -16,7 +16,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 fn workload_from_apply_to_delete() -> Result<()> {
     with_cluster("lifecycle", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
-        let manifest = shell("counter", 1, COUNTER_SCRIPT);
+        let manifest = without_min_ready(&shell("counter", 1, COUNTER_SCRIPT));
         cluster.apply(&manifest)?;
         cluster.wait_running("counter-0")?;
 
@@ -95,7 +95,7 @@ fn check_new_revision(cluster: &Cluster) -> Result<()> {
     let script = COUNTER_SCRIPT.replace("echo count", "echo again");
     cluster.ctl_with_stdin(
         &["apply", "-f", "-", "--wait", "--timeout", "30s"],
-        shell("counter", 2, &script).as_bytes(),
+        without_min_ready(&shell("counter", 2, &script)).as_bytes(),
     )?;
 
     wait::until_ok("log lines from the new revision", WAIT_TIMEOUT, || {

@@ -9,7 +9,7 @@ use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
 use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::manifest::{COUNTER_SCRIPT, redis, redis_example, shell};
 use dray_e2e::view::{Migration, Task};
-use dray_e2e::wait;
+use dray_e2e::{short_or_full, wait};
 
 use crate::{QUORUM, THREE_NODES, TWO_NODES};
 
@@ -124,9 +124,8 @@ fn verbose_criu_logs_are_opt_in() -> Result<()> {
 fn redis_migrates_back_and_forth_under_load() -> Result<()> {
     with_cluster("there-and-back", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis_example()?)?;
-        for (target, epoch) in
-            [(&scene.target, 1), (&scene.source, 2), (&scene.client_node, 3), (&scene.source, 4)]
-        {
+        let targets = [&scene.target, &scene.source, &scene.client_node, &scene.source];
+        for (target, epoch) in targets.into_iter().zip(1..=short_or_full(2, 4)) {
             let migration = cluster.migrate_and_wait("redis-0", target)?;
             ensure!(
                 migration.freeze_us > 0 && migration.bytes > 0,

@@ -174,24 +174,35 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         prometheus.wait_for(r#"dray_task_last_exit_oom_killed{pod="crash-0"} == 1"#)?;
         prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
 
-        let leader = cluster.leader()?;
-        cluster.kill(&leader)?;
-        prometheus.wait_for_alerts(&format!("{broken} DraySchedulerDown"))?;
-        prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
-        cluster.kill("node-3")?;
-        prometheus.wait_for(r#"ALERTS{alertname="DrayNodeLost", node="node-3"}"#)?;
-
-        // The task has stopped writing, so its replica falls no further behind.
-        prometheus.wait_for(
-            "changes(dray_volume_replica_lag_seconds[8s]) == 0 and \
-             count_over_time(dray_volume_replica_lag_seconds[8s]) > 4",
-        )?;
-        cluster.kill(&cluster.leader_after(&leader)?)?;
-        prometheus.wait_for_alerts("DraySchedulerDown DrayNoLeader DrayTaskCrashLooping")?;
-        cluster.up()?;
+        if short_or_full(false, true) {
+            check_alerts_for_lost_daemons(cluster, &prometheus, broken)?;
+        }
 
         cluster.ctl(&["delete", "workload", "crash", "large"]).map(drop)
     })
+}
+
+/// Kills the leader, a node and the next leader, while the alerts in `broken` already fire.
+fn check_alerts_for_lost_daemons(
+    cluster: &Cluster,
+    prometheus: &Prometheus<'_>,
+    broken: &str,
+) -> Result<()> {
+    let leader = cluster.leader()?;
+    cluster.kill(&leader)?;
+    prometheus.wait_for_alerts(&format!("{broken} DraySchedulerDown"))?;
+    prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
+    cluster.kill("node-3")?;
+    prometheus.wait_for(r#"ALERTS{alertname="DrayNodeLost", node="node-3"}"#)?;
+
+    // The task has stopped writing, so its replica falls no further behind.
+    prometheus.wait_for(
+        "changes(dray_volume_replica_lag_seconds[8s]) == 0 and \
+         count_over_time(dray_volume_replica_lag_seconds[8s]) > 4",
+    )?;
+    cluster.kill(&cluster.leader_after(&leader)?)?;
+    prometheus.wait_for_alerts("DraySchedulerDown DrayNoLeader DrayTaskCrashLooping")?;
+    cluster.up()
 }
 
 #[test]

@@ -22,7 +22,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 fn scale() -> [usize; 3] {
     let wanted = std::env::var("DRAY_TALK").unwrap_or_default();
     let numbers: Vec<usize> = wanted.split(',').filter_map(|number| number.parse().ok()).collect();
-    numbers.try_into().unwrap_or(short_or_full([10, 3, 30], [100, 3, 30]))
+    numbers.try_into().unwrap_or(short_or_full([10, 1, 18], [100, 3, 30]))
 }
 
 /// Returns the manifest of a workload that runs `dray-talk` and is never restarted.

@@ -9,7 +9,7 @@ use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Migration;
-use dray_e2e::{migration_count, process, wait};
+use dray_e2e::{migration_count, process, short_or_full, wait};
 use dray_migration::dirty::DirtyTracking;
 
 use crate::hidden_state::{
@@ -45,7 +45,7 @@ fn note_that_criu_leaves_in_a_new_vdso_is_no_modification() -> Result<()> {
 #[test]
 fn task_may_change_until_the_freeze() -> Result<()> {
     with_script("pre-churn", include_str!("pre_restore/churn.py"), |cluster| {
-        migrate_and_verify(cluster, migration_count(4)?)
+        migrate_and_verify(cluster, migration_count(short_or_full(2, 4))?)
     })
 }
 

@@ -10,7 +10,7 @@ use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::load::LoadClient;
 use dray_e2e::manifest::load;
 use dray_e2e::view::{Migration, Task};
-use dray_e2e::wait;
+use dray_e2e::{short_or_full, wait};
 
 use crate::{QUORUM, THREE_NODES};
 
@@ -178,7 +178,8 @@ fn memory_uses_parallel_streams() -> Result<()> {
             "the migration used only one connection"
         );
 
-        for target in [scene.source.clone(), scene.target.clone()] {
+        let targets = [scene.source.clone(), scene.target.clone()];
+        for target in targets.into_iter().take(short_or_full(1, 2)) {
             cluster.migrate_and_wait("load-0", &target)?;
             scene.load.check().with_context(|| format!("on {target}"))?;
         }
@@ -209,12 +210,13 @@ fn agent_killed_at(
 fn agent_killed_during_precopy() -> Result<()> {
     with_cluster("killed-copying", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
-        for (side, point) in [
+        let cases = [
             (MigrationSide::Source, FaultPoint::SourcePreCopy),
-            (MigrationSide::Target, FaultPoint::SourcePreCopy),
             (MigrationSide::Target, FaultPoint::SourceConverged),
+            (MigrationSide::Target, FaultPoint::SourcePreCopy),
             (MigrationSide::Source, FaultPoint::SourceConverged),
-        ] {
+        ];
+        for &(side, point) in short_or_full(&cases[..2], &cases[..]) {
             let held = cluster.failpoint(&scene.source, point, FaultAction::Pause)?;
             let name = scene.start_migration(cluster)?;
             held.wait_reached().with_context(|| format!("{point:?}"))?;
@@ -342,7 +344,7 @@ fn network_partition_during_precopy() -> Result<()> {
 fn failed_step_rolls_back() -> Result<()> {
     with_criu("copying-fails", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
-        for (side, point) in [
+        let cases = [
             (MigrationSide::Source, FaultPoint::SourcePreCopy),
             (MigrationSide::Source, FaultPoint::SourceConverged),
             (MigrationSide::Target, FaultPoint::TargetReceivingPages),
@@ -350,7 +352,9 @@ fn failed_step_rolls_back() -> Result<()> {
             (MigrationSide::Target, FaultPoint::TargetSealed),
             (MigrationSide::Source, FaultPoint::SourceFrozen),
             (MigrationSide::Target, FaultPoint::TargetRestored),
-        ] {
+        ];
+        // The last two cases have the most to roll back.
+        for &(side, point) in short_or_full(&cases[5..], &cases[..]) {
             let failing = cluster.failpoint(scene.node(side), point, FaultAction::Fail)?;
             let name = scene.start_migration(cluster)?;
             let migration =

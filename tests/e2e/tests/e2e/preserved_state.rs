@@ -145,7 +145,7 @@ fn short_lived_connections_see_no_reset() -> Result<()> {
         cluster.apply(&load("load", 1, &["--mib=16"], 128, MIGRATION_POLICY))?;
         let [home, away, watcher] = pick_nodes(cluster, "load-0")?;
         let dialling = cluster.start_churn("load-0", &watcher, 8)?;
-        for target in [&away, &home, &away, &home] {
+        for target in [&away, &home].repeat(short_or_full(1, 2)) {
             let before = dialling.connections();
             cluster.migrate_and_wait("load-0", target)?;
             wait::until_ok("the clients to make progress", WAIT_TIMEOUT, || {

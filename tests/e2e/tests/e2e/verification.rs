@@ -7,13 +7,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
-use dray_e2e::{manifest, wait};
+use dray_e2e::{manifest, short_or_full, wait};
 use dray_migration::verify::Row;
 
 use crate::TWO_NODES;
 
 const TASK: &str = "subject-0";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The rows that `make test` checks: corrupt images, Dray's own record, and state that CRIU loses.
+const SHORT_RUN: [Row; 4] = [Row::Credentials, Row::Mappings, Row::Locks, Row::SocketOptions];
 
 /// A corruption of a CRIU image: the file name prefix, the bytes to find, and their replacement.
 type ImageCorruption = (&'static str, Vec<u8>, Vec<u8>);
@@ -82,7 +84,7 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
             "Landlock and similar syscalls must fail as on a kernel without them"
         );
 
-        for row in Row::all() {
+        for row in Row::all().filter(|row| short_or_full(SHORT_RUN.contains(row), true)) {
             let moved = cluster.wait_for_migration(&migrate_with_corruption(
                 cluster,
                 &away,

@@ -265,8 +265,8 @@ fn volume_grows_without_replacing_task() -> Result<()> {
             let volumes = format!(
                 "volumes: [{{ name: data, mountPath: /data, size: {size} }}]\n        image:"
             );
-            shell("db", 1, "trap 'exit 0' TERM; while true; do sleep 0.1; done")
-                .replace("image:", &volumes)
+            let manifest = shell("db", 1, "trap 'exit 0' TERM; while true; do sleep 0.1; done");
+            without_min_ready(&manifest.replace("image:", &volumes))
         };
         cluster.apply(&sized("64Mi"))?;
 
