@@ -6,6 +6,7 @@ import { button, ctl, expect, expectAccessible, nodeOf, run, startUi, test, tile
 
 const HOSTILE = "<img src=x onerror=alert(1)>";
 const otherThan = (node: string) => (node === "node-1" ? "node-2" : "node-1");
+const onlyInFullRun = () => test.skip(process.env.DRAY_FULL_TESTS === undefined, "run by `make test-all`");
 
 test("dragging Redis migrates it", async ({ page, open }) => {
   const [source, dialog] = [nodeOf("redis-0"), page.getByRole("dialog")];
@@ -24,6 +25,7 @@ test("dragging Redis migrates it", async ({ page, open }) => {
 });
 
 test("a drain shows its plan first", async ({ page, open }) => {
+  onlyInFullRun();
   const source = nodeOf("redis-0");
   await open(`nodes/${source}`);
   await button(page, "Drain…").click();
@@ -37,6 +39,7 @@ test("a drain shows its plan first", async ({ page, open }) => {
 });
 
 test("an edit survives an expired login, shows its diff, and is rolled back", async ({ page }) => {
+  onlyInFullRun();
   run("web", "echo one; exec sleep 9999");
   ctl("user add editor --role operator");
   const [editor, dialog] = [page.getByRole("textbox", { name: "Manifest" }), page.getByRole("dialog")];
@@ -99,6 +102,7 @@ test("hostile output is text, and a flood of it doesn't hang the tab", async ({ 
 });
 
 test("a hidden tab closes its log stream, and resumes it without a gap or a repeat", async ({ page, open }) => {
+  onlyInFullRun();
   run("ticker", "i=0; while usleep 100000; do echo $((i += 1)); done");
   await open("tasks/ticker-0/logs");
   const lines = page.getByRole("log").locator("div > span");
@@ -177,6 +181,7 @@ test("the link of `clusterctl ui` expires, with its streams, and a fixed port ge
 });
 
 test("the page outlives the leader, and works with the keyboard", async ({ page, open }) => {
+  onlyInFullRun();
   const source = nodeOf("redis-0");
   const { id } = JSON.parse(ctl("cluster status -o json")).schedulers.find(({ leader }: { leader: boolean }) => leader);
   const checked = page.waitForResponse((response) => response.url().endsWith("/v1/cluster"));

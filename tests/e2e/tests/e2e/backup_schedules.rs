@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::shell;
-use dray_e2e::wait;
+use dray_e2e::{short_or_full, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
 use nix::unistd::{Pid, mkfifo};
@@ -75,7 +75,9 @@ fn schedule_survives_its_leader_and_is_restored() -> Result<()> {
     let offsite = tempfile::tempdir()?;
     with_cluster("backup-schedule", ClusterSize { schedulers: 3, nodes: 1 }, |cluster| {
         cluster.import("busybox")?;
-        requested_backup_restores_deleted_file(cluster)?;
+        if short_or_full(false, true) {
+            requested_backup_restores_deleted_file(cluster)?;
+        }
 
         cluster.ctl(&["namespace", "create", "shop"])?;
         run_in_new_workload(

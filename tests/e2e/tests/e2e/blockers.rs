@@ -133,7 +133,7 @@ fn delegated_cgroups_migrate_unless_frozen() -> Result<()> {
     with_cluster("cgroups", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "cgroups", &["cgroups"])?;
-        for _there_and_back in 0..2 {
+        for _there_and_back in 0..short_or_full(1, 2) {
             cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
             wait_for_self_checks(cluster, task)?;
         }
@@ -172,12 +172,13 @@ fn large_shared_memory_is_precopied_and_counts_against_the_limit() -> Result<()>
     with_criu("memfds", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "memfds", &["memfds", "deleted_files"])?;
-        for flags in [
+        let variants = [
             ["--verify", "contents"],
             ["--mode", "postcopy"],
             ["--mode", "stopcopy"],
             ["--mode", "auto"],
-        ] {
+        ];
+        for flags in variants.into_iter().take(short_or_full(1, variants.len())) {
             let name = cluster.migrate_with(task, &source_and_target(cluster, task)?.1, &flags)?;
             let ended = cluster.wait_for_migration(&name)?;
             ensure!(ended.phase == "cleaned", "{flags:?}: {ended:?}");
@@ -423,14 +424,15 @@ fn blockers_are_reported_before_freeze() -> Result<()> {
 fn state_that_criu_mishandles_aborts_migration() -> Result<()> {
     with_criu("kept", TWO_NODES, |cluster| {
         cluster.import("python")?;
-        for (case, expected) in [
+        let cases = [
             ("named_sender", "datagram"),
+            ("socket_behind_users_link", "a non-root user's symlink"),
             ("urgent_byte", "urgent"),
             ("pending_stop", "a pending stop signal"),
             ("forged_vdso", "has a modified vDSO"),
-            ("socket_behind_users_link", "a non-root user's symlink"),
             ("thread_of_32_bits", "in 32-bit mode"),
-        ] {
+        ];
+        for (case, expected) in cases.into_iter().take(short_or_full(2, cases.len())) {
             let task = &start(cluster, &case.replace('_', "-"), &[case])?;
             let ended = cluster.wait_for_migration(
                 &cluster.migrate(task, &source_and_target(cluster, task)?.1)?,

@@ -37,18 +37,8 @@ const PROJECTS: [(&str, u16, &str); 20] = [
     ("supabase", 28120, "kong(gotrue mailer -)"),
 ];
 
-/// The projects of a short run: those that the checks of lifecycle, conversion and errors use.
-const SHORT_RUN: [&str; 9] = [
-    "wordpress",
-    "voting",
-    "flask",
-    "django",
-    "nextcloud",
-    "airflow",
-    "immich",
-    "authelia",
-    "tailscale",
-];
+/// The projects of a short run: a password and a volume, two networks, and a port on localhost.
+const SHORT_RUN: [&str; 3] = ["wordpress", "voting", "prometheus"];
 
 #[test]
 fn projects_deploy_and_connect() -> Result<()> {
@@ -87,12 +77,14 @@ fn projects_deploy_and_connect() -> Result<()> {
             !user.run("get workloads -A -o yaml")?.contains("quill"),
             "a workload exposes its password"
         );
-        check_project_lifecycle(user)?;
-        check_convert(user)?;
-        check_invalid_files(cluster)?;
+        if short_or_full(false, true) {
+            check_project_lifecycle(user)?;
+            check_convert(user)?;
+            check_invalid_files(cluster)?;
+            check_namespace_lifecycle(user)?;
+        }
         check_failed_dependency(cluster)?;
         check_isolation(cluster)?;
-        check_namespace_lifecycle(user)?;
 
         // The README's example.
         std::fs::write(scratch.path().join("port"), "PORT=28121")?;
