@@ -98,9 +98,9 @@ fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
-test: ## unit, simulation and end-to-end tests, with a short run of each campaign
+test: ## unit, simulation and end-to-end tests, with a short run of each campaign (SLOW=1 adds tests/slow.txt)
 	+$(call overlap,test-binaries test-files)
-	tests/run.sh
+	tests/run.sh $(if $(SLOW),--with-slow)
 
 test-binaries: packages crates
 	cargo build --locked --workspace --bins --tests
@@ -115,6 +115,7 @@ test-unit: ## the tests of the decisions, the API's types and the libraries, and
 # `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
 test-all: export DRAY_FULL_TESTS := 1
 test-all: export PROPTEST_CASES := 256
+test-all: SLOW := 1
 test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
 
 test-criu: test ## the end-to-end tests again, with CRIU for each `clusterctl migrate` that names no engine

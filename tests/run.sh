@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs the tests of the workspace, and prints "N passed, N failed" as the last line. A table above that line shows
 # how long each tier took, and how busy the CPUs were meanwhile.
-# usage: run.sh [--unit]
+# usage: run.sh [--unit | --with-slow]
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -12,9 +12,15 @@ privileged=$(crates --invert dray-linux --invert dray-bpf --invert dray-schedule
 unit=$(crates --depth 0 | grep -vxF "$privileged")
 system=$(grep -vx dray-e2e <<<"$privileged")
 
+# Arguments for the test binaries.
+skipped=()
+if [[ ${1-} != --with-slow ]]; then
+    mapfile -t skipped < <(awk '/^[a-z]/ { print "--skip"; print $1 }' tests/slow.txt)
+fi
+
 if [[ ${1-} == --unit ]]; then
     # Builds only these crates, because the others need clang and libelf.
-    exec cargo test --locked --no-fail-fast $(printf -- '--package %s ' $unit)
+    exec cargo test --locked --no-fail-fast $(printf -- '--package %s ' $unit) -- "${skipped[@]}"
 fi
 
 logs=$(mktemp -d "${TMPDIR:-/tmp}/dray-tests.XXXXXX")
@@ -26,7 +32,7 @@ if cargo nextest --version >/dev/null 2>&1; then
         local filter
         filter=$(printf 'package(=%s) or ' $2)
         ${wrapper-} cargo nextest run --locked --workspace --no-fail-fast \
-            --test-threads "${NEXTEST_TEST_THREADS:-$1}" -E "${filter% or }"
+            --test-threads "${NEXTEST_TEST_THREADS:-$1}" -E "${filter% or }" -- "${skipped[@]}"
     }
     # Summary [  12.3s] 99 tests run: 97 passed (1 slow), 1 failed, 1 timed out, 3 skipped
     counts='
@@ -41,7 +47,7 @@ else
         # Leaves out the suites of `make programs` and `make test-upgrade`, as .config/nextest.toml does.
         local targets=()
         if [[ $2 == dray-e2e ]]; then targets=(--lib --bin dray-bench --test e2e); fi
-        ${wrapper-} cargo test --locked --no-fail-fast $(printf -- '--package %s ' $2) "${targets[@]}"
+        ${wrapper-} cargo test --locked --no-fail-fast $(printf -- '--package %s ' $2) "${targets[@]}" -- "${skipped[@]}"
     }
     # test result: ok. 12 passed; 0 failed; 0 ignored; ...
     counts='/^test result:/ { passed += $4; failed += $6 }'
