@@ -160,8 +160,12 @@ lint: console ## formatting, spelling, retired words, protos, TypeScript and cli
 lint-docs: ## rustdoc, with warnings denied
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' cargo doc --locked --workspace --no-deps --document-private-items
 
-check: lint lint-docs $(DENY) ## both lints, and the licences and sources of dependencies
+check: lint lint-docs $(DENY) ## both lints, the licences and sources of dependencies, and the GitHub workflows
 	$(DENY) --locked check bans licenses sources
+	command -v actionlint >/dev/null \
+		|| { micromamba create --quiet --yes --prefix $(TOOLS)/actionlint --channel conda-forge actionlint && install -D $(TOOLS)/actionlint/bin/actionlint $(TOOLS)/bin/actionlint; } \
+		|| { echo 'install actionlint or micromamba, and try again' >&2; exit 1; }
+	actionlint .github/workflows/*.yml
 
 check-macos: ## check that clusterctl compiles for macOS; links and runs nothing
 	tests/check-macos.sh
