@@ -69,6 +69,7 @@ put() { install -D -m 644 /dev/stdin "$1"; }
 
 cargo build --locked --profile "$profile" --workspace --bin dray-scheduler --bin dray-node-agent --bin clusterctl
 version=$("$built/clusterctl" --version | cut -d ' ' -f 2)
+maintainer=$(sed -n 's/^authors = \["\([^"]*\)".*/\1/p' Cargo.toml)
 rm -rf "$dist"
 stage_clusterctl
 stage_dray
@@ -81,7 +82,7 @@ $package ($version) unstable; urgency=medium
 
   * Release $version. CHANGELOG.md in the source lists the changes.
 
- -- The Dray authors <dray@example.org>  $(git log -1 --format=%cD 2>/dev/null || date -R)
+ -- $maintainer  $(git log -1 --format=%cD 2>/dev/null || date -R)
 END
     case $package in
     clusterctl) selection=(-p clusterctl) ;;
