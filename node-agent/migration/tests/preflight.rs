@@ -7,7 +7,6 @@
 mod fixture;
 
 use std::fs::{self, File};
-use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::thread;
@@ -99,10 +98,6 @@ fn unsupported_kernel_objects_are_blockers() {
 
 #[test]
 fn eventfd_semaphore_is_a_blocker() {
-    if !kernel_reports_eventfd_semaphore() {
-        return;
-    }
-
     let what = "semaphore";
     let mut container = Container::holding(what, &nothing);
     let named = |container: &Container| {
@@ -127,15 +122,6 @@ fn unaccepted_unix_client_does_not_become_root() {
     let undone = dump_and_restore(what, &mut Container::holding(what, &nothing))
         .expect_err("verification should fail");
     assert!(undone.contains("a client that waits to be accepted"), "{undone}");
-}
-
-/// Whether fdinfo shows an eventfd's semaphore mode, which it does since Linux 6.5
-/// (`fs/eventfd.c`).
-fn kernel_reports_eventfd_semaphore() -> bool {
-    let semaphore = fixture::holding::semaphore().expect("an eventfd");
-    let info =
-        fs::read_to_string(format!("/proc/self/fdinfo/{}", semaphore.as_raw_fd())).expect("fdinfo");
-    info.contains("eventfd-semaphore")
 }
 
 /// Whether unprivileged processes may open perf events. Debian's kernels forbid it

@@ -2,6 +2,7 @@
 //! images, and verification of the restored processes.
 
 mod directory;
+mod eventfd;
 pub mod manifest;
 pub mod preflight;
 mod proc;

@@ -91,6 +91,17 @@ impl KernelThread {
         Ok(self.inode_state(fd)? & cached(&FLAG, linkable_flag)? != 0)
     }
 
+    /// Returns whether an eventfd was created with `EFD_SEMAPHORE`.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read. `fd` isn't checked: unless it
+    /// is an open eventfd, the result is an error or meaningless.
+    pub fn is_semaphore(self, fd: i32) -> io::Result<bool> {
+        let context = self.file(fd)?.follow("file", "private_data")?;
+        let flags = context.member("eventfd_ctx", "flags")?.read_u32()?;
+        Ok(flags & libc::EFD_SEMAPHORE.cast_unsigned() != 0)
+    }
+
     fn inode_state(self, fd: i32) -> io::Result<u32> {
         self.file(fd)?.follow("file", "f_inode")?.member("inode", "i_state")?.read_u32()
     }

@@ -15,11 +15,10 @@ use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 
 use super::{Device, MemoryBudget, Storage, deleted_bytes, device};
 use crate::directory::DirectoryPosition;
+use crate::eventfd;
 use crate::preflight::deferred::DeferAcceptListener;
 use crate::proc::Fields;
 
-/// The fdinfo field that shows `EFD_SEMAPHORE`.
-const SEMAPHORE: &str = "eventfd-semaphore";
 /// File system magic number of POSIX message queues (statfs(2)).
 const MQUEUE_MAGIC: FsWord = 0x1980_0202;
 
@@ -40,8 +39,7 @@ pub(in crate::preflight) struct Descriptor {
     /// recreate it there.
     pub(in crate::preflight) is_replaced: bool,
     pub(in crate::preflight) device: Option<Device>,
-    /// Whether the descriptor is an eventfd created with `EFD_SEMAPHORE`. Kernels before 6.5 don't
-    /// report the flag.
+    /// Whether the descriptor is an eventfd created with `EFD_SEMAPHORE`.
     pub(in crate::preflight) is_semaphore: bool,
     pub(in crate::preflight) socket: Option<SocketFacts>,
     /// File locks held through this descriptor.
@@ -193,7 +191,8 @@ impl OpenFile {
             // CRIU can't create the file again there.
             is_replaced: meta.nlink() == 0 && is_on_read_only_mount(path),
             device: device(meta),
-            is_semaphore: fdinfo_number(fdinfo, SEMAPHORE) == Some(1),
+            // The descriptor may have been closed meanwhile. The frozen task is checked again.
+            is_semaphore: eventfd::is_semaphore(pid, *fd, fdinfo).unwrap_or(false),
             socket: socket.facts,
             flags: i32::from_str_radix(Fields::of(fdinfo).get("flags"), 8).unwrap_or(0),
             terminal: fdinfo_number(fdinfo, "tty-index"),
@@ -284,9 +283,9 @@ mod tests {
         let info = "pos:\t0\nflags:\t04002\nmnt_id:\t16\nino:\t55\n\
             eventfd-count:                5\neventfd-id: 3\neventfd-semaphore: 1\n";
         assert_eq!(
-            (fdinfo_number(info, "mnt_id"), fdinfo_number(info, SEMAPHORE)),
-            (Some(16), Some(1))
+            (fdinfo_number(info, "mnt_id"), fdinfo_number(info, "eventfd-count")),
+            (Some(16), Some(5))
         );
-        assert_eq!(fdinfo_number("pos:\t0\n", SEMAPHORE), None);
+        assert_eq!(fdinfo_number("pos:\t0\n", "mnt_id"), None);
     }
 }

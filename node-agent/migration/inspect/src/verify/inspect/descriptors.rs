@@ -8,6 +8,7 @@ use rustix::fs::{FileType, Stat};
 
 use super::objects::{OpenObject, ProcessFd};
 use crate::directory::DirectoryPosition;
+use crate::eventfd;
 use crate::proc::ProcDir;
 use crate::verify::container::{Container, Process};
 use crate::verify::property::Property;
@@ -64,6 +65,9 @@ pub(super) fn record(
         into.record(Row::Descriptors, subject, property, value);
         file.record_inodes(container, subject, into);
         let flags = record_fdinfo(subject, &info, compared_flags(&link), into);
+        if eventfd::is_semaphore(process.pid, fd, &info)? {
+            into.record(Row::Events, subject, Property::Kernel(eventfd::SEMAPHORE_FIELD), 1);
+        }
 
         // An `O_PATH` descriptor only names its object, whose state can't be read through it.
         if flags & libc::O_PATH == 0 {
@@ -166,8 +170,6 @@ fn record_fdinfo(
                 }
             }
             "eventfd-count" | "sigmask" => into.record(Row::Events, subject, field, value),
-            // Older kernels don't report this field, so record it only when it is set.
-            "eventfd-semaphore" if value != "0" => into.record(Row::Events, subject, field, value),
             "scm_fds" if value != "0" => {
                 into.record(Row::Queues, subject, Property::UnreadDescriptors, value)
             }

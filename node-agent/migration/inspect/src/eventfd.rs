@@ -1,0 +1,47 @@
+//! Finds eventfds in semaphore mode (eventfd(2)), which CRIU restores as plain counters.
+
+use std::io;
+
+use dray_process::kernel::KernelThread;
+
+use crate::proc::Fields;
+
+/// The fdinfo field that shows `EFD_SEMAPHORE`, since Linux 6.5.
+pub(crate) const SEMAPHORE_FIELD: &str = "eventfd-semaphore";
+
+/// Returns whether the descriptor with this fdinfo is an eventfd in semaphore mode.
+pub(crate) fn is_semaphore(pid: i32, fd: i32, fdinfo: &str) -> io::Result<bool> {
+    if !fdinfo.contains("eventfd-count") {
+        return Ok(false);
+    }
+
+    match Fields::of(fdinfo).get(SEMAPHORE_FIELD) {
+        "" => KernelThread::get(pid)?.is_semaphore(fd),
+        shown => Ok(shown != "0"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use rustix::event::{EventfdFlags, eventfd};
+
+    use super::*;
+
+    #[test]
+    fn mode_is_found_whether_or_not_fdinfo_shows_it() {
+        let pid = std::process::id().cast_signed();
+
+        for (flags, expected) in [(EventfdFlags::SEMAPHORE, true), (EventfdFlags::NONBLOCK, false)]
+        {
+            let file = eventfd(1, flags).unwrap();
+            let fd = file.as_raw_fd();
+            let fdinfo = std::fs::read_to_string(format!("/proc/self/fdinfo/{fd}")).unwrap();
+            let of_older_kernel = fdinfo.replace(SEMAPHORE_FIELD, "other");
+
+            assert_eq!(is_semaphore(pid, fd, &fdinfo).unwrap(), expected);
+            assert_eq!(is_semaphore(pid, fd, &of_older_kernel).unwrap(), expected);
+        }
+    }
+}
