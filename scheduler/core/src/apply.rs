@@ -248,6 +248,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::RecordStatus(update) => objects::record_status(state, update),
         Op::RunBackupSchedule { key } => objects::run_backup_schedule(state, key),
         Op::DeleteObject { key } => objects::delete(state, key),
+        Op::DeleteEmptyNamespace { name } => namespace_deletion::delete_if_empty(state, name),
         Op::CreateToken(token) => users::create_token(state, token),
         Op::RenewToken { user, id } => users::renew_token(state, user, id),
         Op::DeleteToken { user, id } => users::delete_token(state, user, id),

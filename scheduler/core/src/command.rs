@@ -292,6 +292,8 @@ pub enum Op {
         /// The object's `KIND/NAME`.
         key: String,
     },
+    /// Deletes a namespace, unless anything would be deleted with it.
+    DeleteEmptyNamespace { name: String },
     /// Gives a user a bearer token, and forgets the user's expired ones.
     CreateToken(NewToken),
     /// Restarts the lifetime of a renewable token.

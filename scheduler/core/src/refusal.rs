@@ -74,6 +74,13 @@ pub enum Refusal {
     /// A namespace can't be deleted while it has volumes or checkpoints.
     #[error("namespace {name} still has data: {data}; delete its volumes and checkpoints first")]
     NamespaceHasData { name: String, data: String },
+    /// A namespace was to be deleted only if it is empty.
+    #[error("namespace {name} still has {content}; delete that first")]
+    NamespaceNotEmpty {
+        name: String,
+        /// One of the objects in the namespace, as `KIND/NAME`.
+        content: String,
+    },
     #[error("quota of namespace {namespace}: {problem}")]
     QuotaExceeded { namespace: String, problem: String },
     /// Fields ask for more than their namespace's policy allows.

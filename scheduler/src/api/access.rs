@@ -196,6 +196,7 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         Op::PutSecret(write) => vec![write.id.to_string()],
         Op::DeleteSecret { id } => vec![id.to_string()],
         Op::DeleteObject { key } | Op::RunBackupSchedule { key } => vec![key.clone()],
+        Op::DeleteEmptyNamespace { name } => vec![format!("namespace/{name}")],
         Op::CreateToken(token) => {
             vec![format!("user/{}", token.user), format!("token/{}", token.id)]
         }

@@ -62,6 +62,7 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::CheckpointInUse { .. }
         | R::VolumeInUse { .. }
         | R::NamespaceHasData { .. }
+        | R::NamespaceNotEmpty { .. }
         | R::NodeReady { .. }
         | R::NodeHasTasks { .. }
         | R::NodeHasVolumes { .. } => Reason::InUse,

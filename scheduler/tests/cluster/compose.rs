@@ -149,9 +149,12 @@ async fn project_is_pruned_and_deleted_with_the_callers_rights() {
     assert_eq!(workload_names(admin.clone()).await, ["db.shop", "own.shop"]);
 
     // A secret of the files is gone at once, and a workload only after its tasks.
-    let note = kept("it still has workload/own.shop");
+    let note = kept("you may not delete it");
     let wanted = [deleted("secret/db-env.shop"), deleted("workload/db.shop"), note];
     assert_eq!(delete(&tenant, deletion("")).await.unwrap(), wanted);
+
+    let note = kept("it still has workload/own.shop");
+    assert_eq!(delete(&admin, deletion("")).await.unwrap(), [note]);
 
     // A document that the caller may not delete fails the call, but doesn't stop the others.
     WorkloadServiceClient::new(admin.clone()).put_workload(workload("other", 0)).await.unwrap();

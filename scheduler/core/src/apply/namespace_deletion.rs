@@ -42,6 +42,56 @@ pub(super) fn delete(state: &mut State, object: StoredObject) -> OpResult {
     Ok(Reply::Done)
 }
 
+/// Starts deleting a namespace, unless it has anything but workloads that are being deleted.
+pub(super) fn delete_if_empty(state: &mut State, name: &str) -> OpResult {
+    let Some(object) = state.namespace(name).cloned() else {
+        return Err(Refusal::UnknownNamespace { name: name.into() });
+    };
+    if let Some(content) = find_content(state, name) {
+        return Err(Refusal::NamespaceNotEmpty { name: name.into(), content });
+    }
+
+    delete(state, object)
+}
+
+/// Returns one of the objects in a namespace, as `KIND/NAME`, unless it is empty.
+fn find_content(state: &State, name: &str) -> Option<String> {
+    if let Some(workload) = state.workloads_in(name).find(|workload| !workload.deleting) {
+        return Some(format!("workload/{}", workload.name));
+    }
+
+    for checkpoint in state.checkpoints().values() {
+        if !checkpoint.deleted && checkpoint.name.namespace() == name {
+            return Some(format!("checkpoint/{}", checkpoint.name));
+        }
+    }
+
+    if let Some(volume) = state.volumes_in(name).next() {
+        return Some(format!("volume/{}", volume.id));
+    }
+
+    for object in state.objects().values() {
+        let definition = &object.definition;
+        // A namespace is in itself.
+        if definition.namespace() == Some(name) && definition.spec.as_namespace().is_none() {
+            return Some(definition.key());
+        }
+    }
+
+    secrets_in(state, name).first().map(ToString::to_string)
+}
+
+/// Returns a namespace's secrets and configs. Registry credentials belong to no namespace.
+fn secrets_in(state: &State, name: &str) -> Vec<SecretId> {
+    state
+        .secrets()
+        .filter(|secret| {
+            secret.id.kind != SecretKind::Registry && namespace::of(&secret.id.name) == name
+        })
+        .map(|secret| secret.id.clone())
+        .collect()
+}
+
 /// Names the first few of a namespace's volumes and checkpoints, if it has any.
 fn describe_data(state: &State, name: &str) -> Option<String> {
     /// How many objects the error names: enough as examples, and the rest are counted.
@@ -72,15 +122,7 @@ pub(super) fn finish_deletion(state: &mut State, name: &str) {
         return;
     }
 
-    // Registry credentials belong to no namespace.
-    let secrets: Vec<SecretId> = state
-        .secrets()
-        .filter(|secret| {
-            secret.id.kind != SecretKind::Registry && namespace::of(&secret.id.name) == name
-        })
-        .map(|secret| secret.id.clone())
-        .collect();
-    for id in secrets {
+    for id in secrets_in(state, name) {
         state.remove_secret(&id);
         state.info(&id.to_string(), "Deleted", "its namespace was deleted");
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use dray_model::object::key;
 use dray_proto::status::{Reason, with_message};
 use dray_proto::v1 as wire;
-use dray_scheduler_core::{Change, Op, State};
+use dray_scheduler_core::{Change, Op, Refusal, State};
 use plan::{DeletionPlan, Scope, Target};
 use tonic::Status;
 use wire::apply_response::Message;
@@ -167,30 +167,32 @@ impl Deletion {
     }
 
     /// Deletes the namespace that the project has created, and doesn't wait for that.
-    async fn delete_namespace_if_empty(&mut self, plan: &DeletionPlan) -> Result<(), Status> {
+    async fn delete_namespace_if_empty(&self, plan: &DeletionPlan) -> Result<(), Status> {
         let state = self.api.snapshot().await?;
         let generated = plan::generated_namespace(&self.project, &state);
         let Some(object) = generated.filter(|object| plan.leftovers.contains(object)) else {
             return Ok(());
         };
 
-        if let Some(content) = plan::find_content(&self.project.converted.name, &state) {
-            let note = format!("{object} is kept because it still has {content}");
-            return self.out.report(Message::Note(note)).await;
-        }
         if check_may_delete(&self.api, &object).is_err() {
             let note = format!("{object} is kept because you may not delete it");
             return self.out.report(Message::Note(note)).await;
         }
 
-        let target = Target::new(object, &state);
-        if !self.delete(&target).await? {
-            return Ok(());
-        }
-
-        let name = target.object.to_string();
-        let exists = self.api.stale_snapshot().etag(&target.object).is_some();
-        self.out.report(if exists { Message::Deleting(name) } else { Message::Deleted(name) }).await
+        let op = Op::DeleteEmptyNamespace { name: self.project.converted.name.clone() };
+        let options = WriteOptions::without_request_id(self.is_dry_run);
+        let message = match self.api.write_authorized(&state, op, options, None).await? {
+            Ok((after, _)) if after.etag(&object).is_some() => {
+                Message::Deleting(object.to_string())
+            }
+            Ok(_) => Message::Deleted(object.to_string()),
+            Err(Refusal::NamespaceNotEmpty { content, .. }) => {
+                Message::Note(format!("{object} is kept because it still has {content}"))
+            }
+            Err(Refusal::UnknownNamespace { .. }) => return Ok(()),
+            Err(refusal) => return Err(refusal_status(refusal)),
+        };
+        self.out.report(message).await
     }
 
     /// Deletes objects, and reports those that are gone at once. Returns all that were deleted.

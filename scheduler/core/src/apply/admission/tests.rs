@@ -323,3 +323,19 @@ fn recreated_namespace_has_no_old_events() {
     run(&mut state, ADMIN, put_team(permissive())).unwrap();
     assert!(!has_event(&state));
 }
+
+#[test]
+fn deletion_of_an_empty_namespace_spares_what_was_created_meanwhile() {
+    let mut state = with_team(permissive());
+    let delete = || Op::DeleteEmptyNamespace { name: "team".into() };
+    run(&mut state, ADMIN, apply("late.team", &json!({}))).unwrap();
+
+    let refusal = run(&mut state, ADMIN, delete()).unwrap_err();
+    assert!(refusal.contains("still has workload/late.team"), "{refusal}");
+    assert!(!state.namespace("team").unwrap().deleting);
+
+    let name = "late.team".parse().unwrap();
+    run(&mut state, ADMIN, Op::DeleteWorkload { name, volumes: false }).unwrap();
+    run(&mut state, ADMIN, delete()).unwrap();
+    assert!(state.namespace("team").is_none_or(|team| team.deleting));
+}

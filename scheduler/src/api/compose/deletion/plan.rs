@@ -188,39 +188,6 @@ pub(super) fn generated_namespace(project: &CheckedProject, state: &State) -> Op
     is_generated.then(|| Change::Object(key(ObjectSpec::NAMESPACE, name)))
 }
 
-/// Returns one of the objects in a namespace, as `KIND/NAME`, unless it is empty.
-pub(super) fn find_content(name: &str, state: &State) -> Option<String> {
-    if let Some(workload) = state.workloads_in(name).find(|workload| !workload.deleting) {
-        return Some(format!("workload/{}", workload.name));
-    }
-
-    for checkpoint in state.checkpoints().values() {
-        if !checkpoint.deleted && checkpoint.name.namespace() == name {
-            return Some(format!("checkpoint/{}", checkpoint.name));
-        }
-    }
-
-    if let Some(volume) = state.volumes_in(name).next() {
-        return Some(format!("volume/{}", volume.id));
-    }
-
-    for object in state.objects().values() {
-        let definition = &object.definition;
-        // A namespace is in itself.
-        if definition.namespace() == Some(name) && definition.spec.as_namespace().is_none() {
-            return Some(definition.key());
-        }
-    }
-
-    for kind in SECRET_KINDS {
-        if let Some(secret) = state.secrets().find(|secret| is_in(&secret.id, kind, name)) {
-            return Some(secret.id.to_string());
-        }
-    }
-
-    None
-}
-
 /// Says what the deletion of a workload or a namespace is waiting for, unless it has finished. A
 /// new object of the same name doesn't count.
 pub(super) fn describe_termination(object: &Change, state: &State) -> Option<String> {
