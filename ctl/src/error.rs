@@ -1,4 +1,7 @@
-//! Usage errors.
+//! Usage errors, and the refusals that several commands handle.
+
+use dray_client::CallError;
+use dray_proto::status::Reason;
 
 /// A command-line usage error. `clusterctl` exits with code 2.
 #[derive(Debug, thiserror::Error)]
@@ -12,3 +15,8 @@ macro_rules! bail_usage {
     };
 }
 pub(crate) use bail_usage;
+
+/// Whether a write was refused because its object has another etag than the request.
+pub(crate) fn is_etag_mismatch(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<CallError>().is_some_and(|error| error.has_reason(Reason::EtagMismatch))
+}

@@ -11,7 +11,7 @@ use dray_proto::v1::namespace_service_client::NamespaceServiceClient;
 use dray_proto::v1::{Namespace, PutNamespaceRequest};
 
 use crate::connection::parse_namespace;
-use crate::error::bail_usage;
+use crate::error::{bail_usage, is_etag_mismatch};
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 
@@ -79,12 +79,14 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create(args @ PutArgs { name, .. }) => {
+            let namespace = Namespace::named_if_absent(name);
+            let created = put_with_quota(args, namespace, "created", client, out).await;
             ensure!(
-                client.find::<Namespace>(name).await?.is_none(),
+                !created.as_ref().is_err_and(is_etag_mismatch),
                 "namespace/{name} already exists; change its quota with `clusterctl namespace set \
                  {name}`"
             );
-            put_with_quota(args, Namespace::named(name), "created", client, out).await?;
+            created?;
         }
         Command::Set(PutArgs { cpu: None, memory: None, disk: None, .. }) => {
             bail_usage!("nothing to set; specify --cpu, --memory or --disk");

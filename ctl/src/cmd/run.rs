@@ -27,7 +27,7 @@ use dray_proto::v1::{
 
 use crate::apply;
 use crate::deletion;
-use crate::error::{UsageError, bail_usage};
+use crate::error::{UsageError, bail_usage, is_etag_mismatch};
 use crate::object::{ObjectKind, ObjectSelection, status_message};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
@@ -196,11 +196,9 @@ pub(crate) async fn run(
         Some(name) => qualify(name, namespace),
         None => qualify(&generate_name(args.image()), namespace),
     };
+    // Only the write's etag is decisive. This check saves pulling an image for nothing.
     if client.get::<Workload>(&name).await.is_ok() {
-        bail_usage!(
-            "workload {name} already exists; choose another --name, or run `clusterctl delete {}`",
-            explicit(&name)
-        );
+        return Err(name_taken(&name).into());
     }
 
     if let Err(why) = create_workload(args, &name, client, out).await? {
@@ -255,11 +253,12 @@ async fn create_workload(
 ) -> anyhow::Result<Result<(), String>> {
     let job = Definition::Workload(Workload {
         spec: Some(workload_spec(args)?),
-        ..Workload::named(name)
+        ..Workload::named_if_absent(name)
     });
     let results =
         match apply::request::apply_objects(client, [job], ApplyRequest::default(), out).await {
             Ok(results) => results,
+            Err(error) if is_etag_mismatch(&error) => return Err(name_taken(name).into()),
             Err(error) if is_invalid_argument(&error) => {
                 // The error names a field of the request's only document, which the user never saw.
                 return Ok(Err(error.to_string().replace("documents[0].", "")));
@@ -274,6 +273,13 @@ async fn create_workload(
     }
 
     Ok(Ok(()))
+}
+
+fn name_taken(name: &str) -> UsageError {
+    UsageError(format!(
+        "workload {name} already exists; choose another --name, or run `clusterctl delete {}`",
+        explicit(name)
+    ))
 }
 
 fn is_invalid_argument(error: &anyhow::Error) -> bool {

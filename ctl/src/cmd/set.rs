@@ -5,13 +5,12 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use dray_api::Object as _;
 use dray_api::manifest::Definition;
-use dray_client::{CallError, Client};
-use dray_proto::status::Reason;
+use dray_client::Client;
 use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::{ApplyRequest, PutWorkloadResponse, Template, Workload};
 
 use crate::apply::{report_workload, request};
-use crate::error::{UsageError, bail_usage};
+use crate::error::{UsageError, bail_usage, is_etag_mismatch};
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 
@@ -69,7 +68,7 @@ pub(crate) async fn run(
     let mut attempt = 1;
     let response = loop {
         match update_images(args, client, out).await {
-            Err(error) if attempt < WRITE_ATTEMPTS && is_conflict(&error) => attempt += 1,
+            Err(error) if attempt < WRITE_ATTEMPTS && is_etag_mismatch(&error) => attempt += 1,
             written => break written?,
         }
     };
@@ -104,10 +103,6 @@ async fn update_images(
         Some(Applied::Workload(response)) => Ok(response),
         _ => anyhow::bail!("the scheduler's response has no workload"),
     }
-}
-
-fn is_conflict(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<CallError>().is_some_and(|error| error.has_reason(Reason::EtagMismatch))
 }
 
 /// Applies one `[CONTAINER=]IMAGE` argument.

@@ -10,7 +10,7 @@ use dray_proto::v1::user_service_client::UserServiceClient;
 use dray_proto::v1::{PutUserRequest, User};
 
 use crate::connection::Connection;
-use crate::error::bail_usage;
+use crate::error::{bail_usage, is_etag_mismatch};
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 use crate::token::{TokenFlags, context_of};
@@ -132,8 +132,10 @@ async fn add(
     let name = &args.name;
     let client = &connection.client()?;
     let token_hint = format!("`clusterctl token create {name} -o context` prints a context");
-    ensure!(client.find::<User>(name).await?.is_none(), "user/{name} already exists; {token_hint}");
-    put_user(args, User::named(name), client).await?;
+    let written = put_user(args, User::named_if_absent(name), client).await;
+    let exists = written.as_ref().is_err_and(is_etag_mismatch);
+    ensure!(!exists, "user/{name} already exists; {token_hint}");
+    written?;
     out.note(format_args!("user/{name} created{}", dry_suffix(args.dry_run)));
 
     if args.dry_run {

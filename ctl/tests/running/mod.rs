@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use dray_api::Object;
+use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::Status;
@@ -20,6 +21,23 @@ fn refused_container_is_an_error() {
     let (code, _, err) = schedulers.run("run --name once -p 80 busybox:1");
     assert_eq!(code, 125, "{err}");
     assert!(err.starts_with("error: ") && err.contains("the port is taken"), "{err}");
+}
+
+#[test]
+fn workload_that_was_created_meanwhile_is_not_replaced() {
+    let schedulers = Schedulers::new().with(Script {
+        apply: Box::new(|request| {
+            let Some(wire::document::Object::Workload(asked)) = &request.documents[0].object else {
+                panic!("not a workload")
+            };
+            assert_eq!(asked.metadata().etag, dray_api::ABSENT_ETAG);
+            Err(Reason::EtagMismatch.status("modified".to_owned()))
+        }),
+        ..Default::default()
+    });
+
+    let (_, _, err) = schedulers.run("run --name once busybox:1");
+    assert!(err.contains("workload once already exists"), "{err}");
 }
 
 #[test]

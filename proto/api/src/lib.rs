@@ -33,3 +33,7 @@ pub use object::Object;
 
 /// The `apiVersion` of every object.
 pub const API_VERSION: &str = "dray/v1";
+
+/// An etag that no object has. A missing object matches any etag, so a write with this one can only
+/// create its object.
+pub const ABSENT_ETAG: &str = "absent";

@@ -41,6 +41,13 @@ pub trait Object: prost::Name + Clone + Default + PartialEq + 'static {
         object.metadata_mut().name = name.into();
         object
     }
+
+    /// Like [`Object::named`], but writing the result fails if the object exists.
+    fn named_if_absent(name: impl Into<String>) -> Self {
+        let mut object = Self::named(name);
+        object.metadata_mut().etag = crate::ABSENT_ETAG.into();
+        object
+    }
 }
 
 macro_rules! object {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use dray_api::ABSENT_ETAG;
 use dray_api::manifest::{
     self, Checked, CheckedWorkload, DOCUMENTS_MAX, Definition, Document, identify,
 };
@@ -26,8 +27,7 @@ impl Item {
     /// Has the write refused if the object exists, so that it can't replace what somebody else has
     /// created since the caller found it missing.
     pub(in crate::api) fn require_absent(&mut self) {
-        // No object has this etag, and a missing object matches any.
-        self.etag = "absent".into();
+        self.etag = ABSENT_ETAG.into();
     }
 
     pub(in crate::api) fn change(&self) -> Change {

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dray_api::ABSENT_ETAG;
 use dray_api::manifest::CheckedWorkload;
 use dray_model::namespace::explicit;
 use dray_model::spec::WorkloadSpec;
@@ -31,9 +32,6 @@ use super::project::CheckedProject;
 use crate::api::WriteOptions;
 use crate::api::error::{check_violations, refusal_status};
 use crate::api::kind::{RECHECK_INTERVAL, if_match};
-
-/// An etag that no object has. Only a missing object passes a condition on it.
-pub(super) const ABSENT_ETAG: &str = "absent";
 
 /// A workload's name and the names of the volumes it mounts.
 type Mounts<'a> = (WorkloadName, Vec<&'a str>);

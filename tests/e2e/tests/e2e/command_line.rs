@@ -105,6 +105,12 @@ fn prune_deletes_only_selected_workloads_and_no_volume() -> Result<()> {
         cluster.ctl_with_stdin(&["apply", "-f", "-"], all.join("---\n").as_bytes())?;
 
         ctl(cluster, "namespace create staging")?;
+        for line in ["namespace create staging", "user add admin --role admin"] {
+            let output = cluster.ctl_output(&words(line), &[])?;
+            let error = String::from_utf8_lossy(&output.stderr);
+            ensure!(error.contains("already exists"), "`{line}`: {output:?}");
+        }
+
         let elsewhere = in_shop("db").replace("replicas: 1", "replicas: 0");
         cluster.ctl_with_stdin(&["apply", "-n", "staging", "-f", "-"], elsewhere.as_bytes())?;
 

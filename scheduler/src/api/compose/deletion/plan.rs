@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use dray_api::ABSENT_ETAG;
 use dray_compose::PROJECT_LABEL;
 use dray_model::object::{ObjectSpec, key};
 use dray_model::secret::{SecretId, SecretKind};
@@ -9,7 +10,6 @@ use dray_model::{TaskPhase, Volume, VolumeId, Workload, namespace};
 use dray_scheduler_core::{Change, State};
 
 use crate::api::compose::project::CheckedProject;
-use crate::api::compose::volumes::ABSENT_ETAG;
 
 /// The kinds of secrets that are in a namespace.
 const SECRET_KINDS: [SecretKind; 2] = [SecretKind::Secret, SecretKind::Config];
