@@ -102,6 +102,23 @@ struct Link {
     is_inherited: bool,
 }
 
+/// Why an unmounted image can't keep its link.
+#[derive(Debug, Error)]
+enum LinkLoss {
+    #[error("the volume's loop device is not the tracked one")]
+    OtherDevice,
+    #[error("the volume is still in use, for example mounted in another namespace")]
+    StillInUse,
+    #[error("the volume was resized")]
+    Resized,
+    #[error("writes to the volume were missed: {0}")]
+    Gap(TrackingGap),
+    #[error(transparent)]
+    Track(#[from] TrackError),
+    #[error(transparent)]
+    Failed(#[from] VolumeIoError),
+}
+
 struct GapHandler(Box<dyn Fn(TrackingGap) + Send>);
 
 impl fmt::Debug for GapHandler {
@@ -257,21 +274,43 @@ impl BlockSender {
     /// Passes the link on to the unmounted image, which may become a replica. `device` must have
     /// been kept open through the unmount.
     pub fn demote(&mut self, device: &LoopDevice, replica: &ReplicaLink) {
-        if let Some(link) = self.link.take()
-            && self.tracks(device.number)
-            && device.is_unmounted()
-            && self.size_bytes().is_ok_and(|size_bytes| size_bytes == link.size_bytes)
-            && let Ok(changes) = self.tracker.take(Activity::Frozen)
-            && changes.gap.is_none()
-        {
-            let mut diverged = changes.blocks;
-            diverged.merge(&self.dirty);
-            diverged.merge(&self.unconfirmed);
-            *replica.lock() =
-                LinkState { id: Some(link.id), diverged, stamp: FileStamp::of(&self.path) };
+        self.poisoned = true;
+        let Some(link) = self.link.take() else { return };
+
+        match self.diverged_blocks(device, link) {
+            Ok(diverged) => {
+                *replica.lock() =
+                    LinkState { id: Some(link.id), diverged, stamp: FileStamp::of(&self.path) };
+            }
+            Err(reason) => tracing::info!(
+                image = ?self.path,
+                reason = &reason as &dyn std::error::Error,
+                "dropped a volume's link to its replica, so all its blocks will be compared"
+            ),
+        }
+    }
+
+    /// Returns the blocks in which the unmounted image may differ from the other end of `link`.
+    fn diverged_blocks(&mut self, device: &LoopDevice, link: Link) -> Result<BlockSet, LinkLoss> {
+        if !self.tracks(device.number) {
+            return Err(LinkLoss::OtherDevice);
+        }
+        if !device.is_unmounted() {
+            return Err(LinkLoss::StillInUse);
+        }
+        if self.size_bytes()? != link.size_bytes {
+            return Err(LinkLoss::Resized);
         }
 
-        self.poisoned = true;
+        let changes = self.tracker.take(Activity::Frozen)?;
+        if let Some(gap) = changes.gap {
+            return Err(LinkLoss::Gap(gap));
+        }
+
+        let mut diverged = changes.blocks;
+        diverged.merge(&self.dirty);
+        diverged.merge(&self.unconfirmed);
+        Ok(diverged)
     }
 
     /// Takes over the link of a replica that equals its other end.
