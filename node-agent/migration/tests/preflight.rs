@@ -83,14 +83,13 @@ fn supported_resources_are_not_blockers() {
 
 #[test]
 fn unsupported_kernel_objects_are_blockers() {
-    for (what, expected) in [
-        ("io_uring", "type io_uring"),
-        ("userfaultfd", "type userfaultfd"),
-        ("mptcp", "protocol 262"),
-    ] {
+    for (what, expected) in [("io_uring", "type io_uring"), ("userfaultfd", "type userfaultfd")] {
         assert_blocked(what, expected, &nothing);
     }
 
+    if mptcp_enabled() {
+        assert_blocked("mptcp", "protocol 262", &nothing);
+    }
     if perf_events_allowed() {
         assert_blocked("perf", "type perf_event", &nothing);
     }
@@ -122,6 +121,11 @@ fn unaccepted_unix_client_does_not_become_root() {
     let undone = dump_and_restore(what, &mut Container::holding(what, &nothing))
         .expect_err("verification should fail");
     assert!(undone.contains("a client that waits to be accepted"), "{undone}");
+}
+
+/// Whether MPTCP is on. Some kernels turn it off, and don't let a container turn it on.
+fn mptcp_enabled() -> bool {
+    fs::read_to_string("/proc/sys/net/mptcp/enabled").is_ok_and(|enabled| enabled.trim() == "1")
 }
 
 /// Whether unprivileged processes may open perf events. Debian's kernels forbid it
