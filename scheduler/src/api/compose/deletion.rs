@@ -131,7 +131,7 @@ impl Deletion {
 
         self.delete_obsolete_secrets(plan).await?;
         if self.scope == Scope::ProjectAndVolumes {
-            self.delete_leftovers(plan, plan::kept_volumes).await?;
+            self.delete_kept_volumes(plan, &workloads).await?;
         }
         if !self.is_dry_run {
             self.delete_namespace_if_empty(plan).await?;
@@ -140,12 +140,41 @@ impl Deletion {
         Ok(())
     }
 
+    /// Deletes the project's volumes that no workload has, after the deletion of `workloads`.
+    /// Returns the volumes that are gone.
+    async fn delete_kept_volumes(
+        &mut self,
+        plan: &DeletionPlan,
+        workloads: &[Change],
+    ) -> Result<Vec<Change>, Status> {
+        let mut deleted = self.delete_leftovers(plan, plan::kept_volumes).await?;
+
+        // In a dry run, and without the wait, the deleted workloads still have their volumes.
+        for id in &plan.separate_volumes {
+            let object = plan::volume_object(id);
+            let workload = Change::Workload(id.task.workload.clone());
+            if !workloads.contains(&workload) || deleted.contains(&object) {
+                continue;
+            }
+
+            if self.timeout.is_none() {
+                let note = format!("{object} is kept; repeat the deletion when {workload} is gone");
+                self.out.report(Message::Note(note)).await?;
+            } else if self.is_dry_run {
+                self.out.report(Message::Deleted(object.to_string())).await?;
+                deleted.push(object);
+            }
+        }
+
+        Ok(deleted)
+    }
+
     async fn delete_obsolete_secrets(&mut self, plan: &DeletionPlan) -> Result<(), Status> {
         let former_users = if self.is_dry_run { plan.former_users.clone() } else { Vec::new() };
         let select = move |project: &CheckedProject, state: &State| {
             plan::obsolete_secrets(project, state, &former_users)
         };
-        self.delete_leftovers(plan, select).await
+        self.delete_leftovers(plan, select).await.map(drop)
     }
 
     /// Deletes the objects that `select` finds in the current state, as far as the plan has them.
@@ -153,7 +182,7 @@ impl Deletion {
         &mut self,
         plan: &DeletionPlan,
         select: impl FnOnce(&CheckedProject, &State) -> Vec<Change> + Send + 'static,
-    ) -> Result<(), Status> {
+    ) -> Result<Vec<Change>, Status> {
         let state = self.api.snapshot().await?;
         let project = Arc::clone(&self.project);
         let selecting = self.api.compute_on_thread(move || {
@@ -163,7 +192,7 @@ impl Deletion {
 
         let mut targets = selecting.await?;
         targets.retain(|target| plan.leftovers.contains(&target.object));
-        self.delete_all(&targets).await.map(drop)
+        self.delete_all(&targets).await
     }
 
     /// Deletes the namespace that the project has created, and doesn't wait for that.
@@ -232,7 +261,7 @@ impl Deletion {
 
     /// Writes an object's deletion. The inner result has a refusal that concerns only this object.
     async fn try_delete(&self, target: &Target) -> Result<Result<(), Status>, Status> {
-        let Target { object, etag } = target;
+        let Target { object, etag, with_volumes } = target;
         if let Err(denied) = check_may_delete(&self.api, object) {
             return Ok(Err(denied));
         }
@@ -241,9 +270,7 @@ impl Deletion {
             // In a dry run the workloads still use their secrets, so a rehearsal would be refused.
             Change::Secret(_) if self.is_dry_run => return Ok(Ok(())),
             Change::Secret(id) => Op::DeleteSecret { id: *id },
-            Change::Workload(name) => {
-                Op::DeleteWorkload { name, volumes: self.scope == Scope::ProjectAndVolumes }
-            }
+            Change::Workload(name) => Op::DeleteWorkload { name, volumes: *with_volumes },
             Change::Volume(id) => Op::DeleteVolume { id: *id },
             Change::Object(key) => Op::DeleteObject { key },
             _ => return Err(Status::internal(format!("{object} is no part of a project"))),

@@ -1,12 +1,12 @@
 //! Decides what the deletion of a Compose project deletes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dray_api::ABSENT_ETAG;
 use dray_compose::PROJECT_LABEL;
 use dray_model::object::{ObjectSpec, key};
 use dray_model::secret::{SecretId, SecretKind};
-use dray_model::{TaskPhase, Volume, VolumeId, Workload, namespace};
+use dray_model::{TaskPhase, Volume, VolumeId, Workload, WorkloadName, namespace};
 use dray_scheduler_core::{Change, State};
 
 use crate::api::compose::project::CheckedProject;
@@ -29,6 +29,9 @@ pub(super) struct DeletionPlan {
     pub(super) workloads: Vec<Target>,
     /// The volumes that are deleted with `workloads`.
     pub(super) workload_volumes: Vec<VolumeId>,
+    /// The volumes of services that also have a volume which isn't the project's. A workload's
+    /// deletion takes all of its volumes or none, so these are deleted once it is gone.
+    pub(super) separate_volumes: Vec<VolumeId>,
     /// The files' other objects. Secrets and configs are last, because the others may use them.
     pub(super) others: Vec<Target>,
     /// The namespaces among the request's documents.
@@ -44,6 +47,8 @@ pub(super) struct Target {
     pub(super) object: Change,
     /// The etag that the object must still have, unless this is empty.
     pub(super) etag: String,
+    /// Whether a workload is deleted with all of its volumes.
+    pub(super) with_volumes: bool,
 }
 
 impl DeletionPlan {
@@ -60,7 +65,8 @@ impl DeletionPlan {
             plan.leftovers.extend(generated_namespace(project, state));
         }
         if scope == Scope::ProjectAndVolumes {
-            plan.add_volumes(project, state);
+            let volumes: Vec<&Volume> = state.volumes().records().values().collect();
+            plan.add_volumes(project, &volumes);
         }
 
         let secrets = obsolete_secrets(project, state, &plan.former_users);
@@ -98,16 +104,36 @@ impl DeletionPlan {
         self.others.sort_by_key(|target| matches!(target.object, Change::Secret(_)));
     }
 
-    fn add_volumes(&mut self, project: &CheckedProject, state: &State) {
-        let workloads: BTreeSet<_> = project.workloads().map(|workload| &workload.name).collect();
-        for id in state.volumes().records().keys() {
-            if workloads.contains(&id.task.workload) {
-                self.workload_volumes.push(id.clone());
+    fn add_volumes(&mut self, project: &CheckedProject, volumes: &[&Volume]) {
+        let mut by_workload: BTreeMap<&WorkloadName, Vec<&Volume>> = BTreeMap::new();
+        for &volume in volumes {
+            by_workload.entry(&volume.id.task.workload).or_default().push(volume);
+        }
+
+        for target in &mut self.workloads {
+            let Change::Workload(name) = &target.object else { continue };
+            let mut deleted = Vec::new();
+            let mut has_foreign = false;
+            for volume in by_workload.remove(name).unwrap_or_default() {
+                // An earlier workload of a service's name may have left volumes behind.
+                if project.generates(name) && !is_service_volume(volume, project) {
+                    has_foreign = true;
+                } else {
+                    deleted.push(volume.id.clone());
+                }
+            }
+
+            target.with_volumes = !has_foreign;
+            if has_foreign {
+                self.separate_volumes.extend(deleted);
+            } else {
+                self.workload_volumes.extend(deleted);
             }
         }
 
-        for volume in state.volumes_in(&project.converted.name) {
-            if is_service_volume(volume, project) {
+        for volume in volumes {
+            let is_in_namespace = volume.id.task.namespace() == project.converted.name;
+            if is_in_namespace && is_service_volume(volume, project) {
                 self.leftovers.insert(volume_object(&volume.id));
             }
         }
@@ -124,7 +150,7 @@ impl Target {
             }
             _ => String::new(),
         };
-        Target { object, etag }
+        Target { object, etag, with_volumes: false }
     }
 }
 
@@ -244,6 +270,37 @@ mod tests {
     use super::*;
     use crate::api::compose::request::convert;
 
+    fn volume(name: &str, creator: Option<&str>) -> Volume {
+        let id: VolumeId = name.parse().unwrap();
+        let dir = VolumeDir::new(&id, 0, Epoch(1));
+        let mut volume = Volume::new(id, "n1".parse().unwrap(), dir, 1, 0);
+        volume.project = creator.map(String::from);
+        volume
+    }
+
+    #[test]
+    fn service_with_a_foreign_volume_is_deleted_without_its_volumes() {
+        let text = "{name: shop, services: {db: {image: i}}}";
+        let files = vec![wire::ComposeFile { text: text.into(), ..Default::default() }];
+        let converted = convert(wire::ApplyComposeRequest { files, ..Default::default() }).unwrap();
+        let state = State::new("10.88.0.0/16".parse().unwrap());
+        let project = CheckedProject::for_deletion(converted, Vec::new(), &state).unwrap();
+        let own = volume("db-0.shop/rows", Some("shop"));
+        let foreign = volume("db-0.shop/data", None);
+
+        let mut plan = DeletionPlan::new(&project, Scope::Project, &state);
+        assert!(!plan.workloads[0].with_volumes);
+        plan.add_volumes(&project, &[&own]);
+        assert!(plan.workloads[0].with_volumes);
+
+        let mut plan = DeletionPlan::new(&project, Scope::Project, &state);
+        plan.add_volumes(&project, &[&foreign, &own]);
+        assert!(!plan.workloads[0].with_volumes);
+        assert!(!plan.objects().contains(&volume_object(&foreign.id)));
+        assert!(plan.leftovers.contains(&volume_object(&own.id)));
+        assert_eq!(plan.separate_volumes, [own.id]);
+    }
+
     #[test]
     fn only_volumes_that_the_project_created_for_its_services_are_deleted() {
         let text = "{name: shop, services: {db: {image: i, volumes: ['rows:/rows']}, \
@@ -263,11 +320,7 @@ mod tests {
             ("db-0.shop/rows", None, false),
             ("db-0.shop/rows", Some("blog"), false),
         ] {
-            let id: VolumeId = name.parse().unwrap();
-            let dir = VolumeDir::new(&id, 0, Epoch(1));
-            let mut volume = Volume::new(id, "n1".parse().unwrap(), dir, 1, 0);
-            volume.project = creator.map(String::from);
-
+            let volume = volume(name, creator);
             assert_eq!(is_service_volume(&volume, &project), is_deleted, "{name} of {creator:?}");
         }
     }
