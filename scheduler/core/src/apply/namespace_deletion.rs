@@ -5,11 +5,14 @@
 //!                       '--the last one is removed--> gone, with all else in it
 //! ```
 
+use std::collections::BTreeSet;
+
 use dray_model::object::StoredObject;
 use dray_model::secret::{SecretId, SecretKind};
 use dray_model::{CheckpointPhase, namespace};
 
 use super::{users, workloads};
+use crate::Change;
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -22,9 +25,7 @@ pub(super) fn delete(state: &mut State, object: StoredObject) -> OpResult {
         return Err(Refusal::invalid("name", "the default namespace can't be deleted"));
     }
 
-    if let Some(data) = describe_data(state, &name) {
-        return Err(Refusal::NamespaceHasData { name, data });
-    }
+    check_namespace_has_no_data(state, &name, &BTreeSet::new())?;
 
     if !object.deleting {
         state.put_object(StoredObject { deleting: true, ..object });
@@ -92,13 +93,33 @@ fn secrets_in(state: &State, name: &str) -> Vec<SecretId> {
         .collect()
 }
 
+/// Checks that deleting a namespace would lose no data, apart from `ignored_volumes`.
+///
+/// # Errors
+///
+/// Returns [`Refusal::NamespaceHasData`] if the namespace has another volume, or a checkpoint.
+pub fn check_namespace_has_no_data(
+    state: &State,
+    name: &str,
+    ignored_volumes: &BTreeSet<Change>,
+) -> Result<(), Refusal> {
+    match describe_data(state, name, ignored_volumes) {
+        Some(data) => Err(Refusal::NamespaceHasData { name: name.into(), data }),
+        None => Ok(()),
+    }
+}
+
 /// Names the first few of a namespace's volumes and checkpoints, if it has any.
-fn describe_data(state: &State, name: &str) -> Option<String> {
+fn describe_data(state: &State, name: &str, ignored_volumes: &BTreeSet<Change>) -> Option<String> {
     /// How many objects the error names: enough as examples, and the rest are counted.
     const NAMED_MAX: usize = 3;
 
-    let mut data: Vec<String> =
-        state.volumes_in(name).map(|volume| format!("volume/{}", volume.id)).collect();
+    let mut data = Vec::new();
+    for volume in state.volumes_in(name) {
+        if !ignored_volumes.contains(&Change::Volume(Box::new(volume.id.clone()))) {
+            data.push(format!("volume/{}", volume.id));
+        }
+    }
     for checkpoint in state.checkpoints().values() {
         let has_data = !checkpoint.deleted && checkpoint.phase != CheckpointPhase::Failed;
         if has_data && checkpoint.name.namespace() == name {

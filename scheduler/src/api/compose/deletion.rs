@@ -2,19 +2,22 @@
 //!
 //! ```text
 //! the files' workloads -> their other objects -> wait until the workloads are gone
-//!   -> obsolete secrets and configs -> kept volumes -> the namespace, if it is empty
+//!   -> obsolete secrets and configs -> kept volumes -> the files' namespaces
+//!   -> the generated namespace, if it is empty
 //! ```
 //!
 //! Each object is deleted by its own command, with the right that its own `Delete` call requires.
 
 mod plan;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dray_model::object::key;
 use dray_proto::status::{Reason, with_message};
 use dray_proto::v1 as wire;
+use dray_scheduler_core::apply::check_namespace_has_no_data;
 use dray_scheduler_core::{Change, Op, Refusal, State};
 use plan::{DeletionPlan, Scope, Target};
 use tonic::Status;
@@ -39,6 +42,8 @@ struct Deletion {
     timeout: Option<Duration>,
     /// Why objects were not deleted. The call fails with these at its end.
     refusals: Vec<Status>,
+    /// The volumes that are gone by now, or that would be if this weren't a dry run.
+    gone_volumes: BTreeSet<Change>,
     out: Sender<wire::ApplyResponse>,
 }
 
@@ -87,7 +92,10 @@ pub(super) async fn start(
     let api = api.clone();
     Ok(produce(move |out| async move {
         let refusals = Vec::new();
-        Deletion { api, project, scope, is_dry_run, timeout, refusals, out }.run(&plan).await
+        let gone_volumes = BTreeSet::new();
+        let deletion =
+            Deletion { api, project, scope, is_dry_run, timeout, refusals, gone_volumes, out };
+        deletion.run(&plan).await
     }))
 }
 
@@ -121,18 +129,23 @@ impl Deletion {
         self.report_when_gone(&workloads).await?;
         for id in &plan.workload_volumes {
             if workloads.contains(&Change::Workload(id.task.workload.clone())) {
-                self.report_terminated(&plan::volume_object(id)).await?;
+                let object = plan::volume_object(id);
+                self.report_terminated(&object).await?;
+                if self.timeout.is_some() {
+                    self.gone_volumes.insert(object);
+                }
             }
         }
 
-        // A namespace can be deleted only once the volumes of its workloads are gone.
-        let namespaces = self.delete_all(&plan.namespaces).await?;
-        self.report_when_gone(&namespaces).await?;
-
         self.delete_obsolete_secrets(plan).await?;
         if self.scope == Scope::ProjectAndVolumes {
-            self.delete_kept_volumes(plan, &workloads).await?;
+            let volumes = self.delete_kept_volumes(plan, &workloads).await?;
+            self.gone_volumes.extend(volumes);
         }
+
+        // A namespace can be deleted only once its volumes are gone.
+        let namespaces = self.delete_all(&plan.namespaces).await?;
+        self.report_when_gone(&namespaces).await?;
         if !self.is_dry_run {
             self.delete_namespace_if_empty(plan).await?;
         }
@@ -280,8 +293,14 @@ impl Deletion {
         // The read barrier also checks that the caller still has access.
         let state = self.api.snapshot().await?;
         let options = WriteOptions::without_request_id(self.is_dry_run);
-        let written = self.api.write_authorized(&state, op, options, None).await?;
-        Ok(written.map(drop).map_err(refusal_status))
+        let written = match self.api.write_authorized(&state, op, options, None).await? {
+            // In a dry run the namespace still has the volumes that would be gone.
+            Err(Refusal::NamespaceHasData { name, .. }) if self.is_dry_run => {
+                check_namespace_has_no_data(&state, &name, &self.gone_volumes)
+            }
+            written => written.map(drop),
+        };
+        Ok(written.map_err(refusal_status))
     }
 
     /// Reports deleted workloads or namespaces, by default once they are gone.
