@@ -153,6 +153,10 @@ async fn project_is_pruned_and_deleted_with_the_callers_rights() {
     let wanted = [deleted("secret/db-env.shop"), deleted("workload/db.shop"), note];
     assert_eq!(delete(&tenant, deletion("")).await.unwrap(), wanted);
 
+    let dry_run = wire::DeleteComposeRequest { validate_only: true, ..deletion("") };
+    let messages = delete(&tenant, dry_run).await.unwrap();
+    assert!(messages.is_empty(), "{messages:?}");
+
     let note = kept("it still has workload/own.shop");
     assert_eq!(delete(&admin, deletion("")).await.unwrap(), [note]);
 

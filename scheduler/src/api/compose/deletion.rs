@@ -279,9 +279,13 @@ impl Deletion {
             return Ok(Err(denied));
         }
 
+        // The read barrier also checks that the caller still has access.
+        let state = self.api.snapshot().await?;
         let op = match object.clone() {
             // In a dry run the workloads still use their secrets, so a rehearsal would be refused.
-            Change::Secret(_) if self.is_dry_run => return Ok(Ok(())),
+            Change::Secret(id) if self.is_dry_run && state.secret(&id).is_some() => {
+                return Ok(Ok(()));
+            }
             Change::Secret(id) => Op::DeleteSecret { id: *id },
             Change::Workload(name) => Op::DeleteWorkload { name, volumes: *with_volumes },
             Change::Volume(id) => Op::DeleteVolume { id: *id },
@@ -290,8 +294,6 @@ impl Deletion {
         };
         let op = if_match(object.clone(), etag, op);
 
-        // The read barrier also checks that the caller still has access.
-        let state = self.api.snapshot().await?;
         let options = WriteOptions::without_request_id(self.is_dry_run);
         let written = match self.api.write_authorized(&state, op, options, None).await? {
             // In a dry run the namespace still has the volumes that would be gone.
