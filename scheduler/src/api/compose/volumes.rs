@@ -111,7 +111,8 @@ impl VolumePlan {
             check_can_stop(name, state).map_err(unavailable)?;
         }
 
-        notes.extend(new_volume_notes(&services, &handovers, state));
+        let unused = unused_foreign_volumes(project_name, &all_mounts, &existing);
+        notes.extend(new_volume_notes(&services, &handovers, &unused, state));
 
         Ok(VolumePlan { handovers, workloads_to_delete, notes })
     }
@@ -240,6 +241,7 @@ fn handover_note(from: &VolumeId, to: &VolumeId, stopped: &[&WorkloadName]) -> S
 fn new_volume_notes(
     services: &[&CheckedWorkload],
     handovers: &[VolumeHandover],
+    unused: &[&VolumeId],
     state: &State,
 ) -> Vec<String> {
     let mut notes = Vec::new();
@@ -249,15 +251,46 @@ fn new_volume_notes(
             let id = VolumeId { task, name: mount.name.clone() };
             let is_reassigned = handovers.iter().any(|handover| handover.to == id);
             if state.volume(&id).is_none() && !is_reassigned {
+                let advice = import_advice(&id, unused);
                 notes.push(format!(
-                    "volume/{id} will be created empty (size {}); existing Docker volume data is \
-                     not imported",
+                    "volume/{id} will be created empty (size {}); {advice}",
                     mount.size
                 ));
             }
         }
     }
     notes
+}
+
+/// Returns the volumes that don't belong to the project, and that no workload mounts.
+fn unused_foreign_volumes<'a>(
+    project: &str,
+    all_mounts: &NamespaceMounts<'_>,
+    existing: &[&'a Volume],
+) -> Vec<&'a VolumeId> {
+    let NamespaceMounts { services, others, .. } = all_mounts;
+
+    let mut unused = Vec::new();
+    for &volume in existing {
+        let is_used = is_mounted(&volume.id, services) || is_mounted(&volume.id, others);
+        if !is_used && volume.project.as_deref() != Some(project) {
+            unused.push(&volume.id);
+        }
+    }
+    unused
+}
+
+/// Tells the user about existing data that the volume `new` doesn't get. The command first deletes
+/// the workload, which may have started on the empty volume by the time that the user reads this.
+fn import_advice(new: &VolumeId, unused: &[&VolumeId]) -> String {
+    match unused.iter().find(|id| id.name == new.name) {
+        Some(&id) => format!(
+            "to use the existing volume/{id} instead, run `{} && clusterctl volume attach {id:#} \
+             {new:#}`, and apply the project again",
+            release_command(new)
+        ),
+        None => "existing Docker volume data is not imported".into(),
+    }
 }
 
 fn mounts<'a>(name: &WorkloadName, spec: &'a WorkloadSpec) -> Mounts<'a> {

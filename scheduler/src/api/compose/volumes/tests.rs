@@ -210,3 +210,29 @@ fn handover_is_refused_if_either_volume_has_changed() {
     run(&mut state, conditional).unwrap();
     assert!(state.volume(&from).is_none() && state.volume(&to).is_some());
 }
+
+#[test]
+fn note_about_a_new_volume_names_an_unused_one_of_that_name() {
+    let volume = |name: &str, project: Option<&str>| {
+        let id: VolumeId = name.parse().unwrap();
+        let dir = VolumeDir::new(&id, 0, Epoch(1));
+        let project = project.map(String::from);
+        Volume { project, ..Volume::new(id, "n1".parse().unwrap(), dir, 1, 0) }
+    };
+    let existing = [
+        volume("app-0.shop/data", Some("shop")),
+        volume("blog-0.shop/data", None),
+        volume("old-0.shop/data", None),
+    ];
+    let others = vec![("blog.shop".parse().unwrap(), vec!["data"])];
+    let all_mounts = NamespaceMounts { others, ..Default::default() };
+    let unused = unused_foreign_volumes("shop", &all_mounts, &Vec::from_iter(&existing));
+
+    let advice = import_advice(&"db-0.shop/data".parse().unwrap(), &unused);
+    let command = "`clusterctl delete workload db.shop --ignore-not-found && clusterctl volume \
+                   attach old-0.shop/data db-0.shop/data`";
+    assert!(advice.contains(command), "{advice}");
+
+    let advice = import_advice(&"db-0.shop/logs".parse().unwrap(), &unused);
+    assert!(!advice.contains("attach"), "{advice}");
+}
