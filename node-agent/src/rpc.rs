@@ -12,7 +12,7 @@ use dray_agent_core::fence::PeerSilence;
 use dray_linux::clock::boot_ms;
 use dray_model::NodeName;
 use dray_model::assignment::PeerNode;
-use dray_pki::connect::ExpectedPeer;
+use dray_pki::connect::{BULK_PING_TIMEOUT, ExpectedPeer};
 use dray_pki::tls::Peer;
 use dray_proto::internal::ContactRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
@@ -44,6 +44,19 @@ pub(crate) fn peer_client(
 ) -> Result<PeerServiceClient<Channel>> {
     let expected = ExpectedPeer::Exactly(Peer::Node(node.clone()));
     Ok(PeerServiceClient::new(machine.credentials.channel_to(&address.to_string(), expected)?))
+}
+
+/// Like [`peer_client`], for sending enough data to fill a slow link.
+pub(crate) fn bulk_peer_client(
+    machine: &Machine,
+    node: &NodeName,
+    address: impl Display,
+) -> Result<PeerServiceClient<Channel>> {
+    let expected = ExpectedPeer::Exactly(Peer::Node(node.clone()));
+    let channel = machine.credentials.channel_with(&address.to_string(), expected, |endpoint| {
+        endpoint.keep_alive_timeout(BULK_PING_TIMEOUT)
+    })?;
+    Ok(PeerServiceClient::new(channel))
 }
 
 /// Asks a peer for how long it has heard from no leader. `None` means that it didn't respond.

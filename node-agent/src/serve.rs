@@ -25,6 +25,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_model::ids::InstanceId;
+use dray_pki::connect::{AGENT_SILENCE_TIMEOUT, BULK_PING_TIMEOUT, detect_dead_peer};
 use dray_pki::tls::Peer as Caller;
 use dray_proto::internal::node_container_service_server::NodeContainerServiceServer;
 use dray_proto::internal::node_image_service_server::NodeImageServiceServer;
@@ -111,7 +112,14 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
             tokio::spawn(page_streams.clone().accept(connection));
             None
         }
-        other => Some(other),
+        Ok(connection) => match detect_dead_peer(&connection, AGENT_SILENCE_TIMEOUT) {
+            Ok(()) => Some(Ok(connection)),
+            Err(error) => {
+                tracing::warn!("failed to set up an accepted connection: {error}");
+                None
+            }
+        },
+        Err(error) => Some(Err(error)),
     });
 
     let service = PeerServiceServer::new(agent.clone())
@@ -121,7 +129,7 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
         .trace_fn(|request| tracing::debug_span!("request", call = request.uri().path()))
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
         .http2_keepalive_interval(Some(Duration::from_secs(3)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(5)))
+        .http2_keepalive_timeout(Some(BULK_PING_TIMEOUT))
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
         // The default of 16 KiB would make a migration do one write per 16 KiB.

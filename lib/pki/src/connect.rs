@@ -6,10 +6,12 @@
 
 use std::fmt;
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use rustix::net::sockopt;
 use rustls::pki_types::ServerName;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
@@ -21,6 +23,15 @@ use crate::tls::{Connection, Credentials, HTTP_2, PAGE_STREAM, Peer, SERVER_NAME
 /// Allows for one lost SYN, which Linux repeats after a second. More would delay trying the next
 /// address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the machine at the other end of an agent's connection may acknowledge nothing. As long
+/// as the default HTTP/2 keep-alive takes.
+pub const AGENT_SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The HTTP/2 ping timeout for a side that sends bulk data. On a slow link a ping queues behind the
+/// data, and h2 may not even write it while the socket is full. So this only ends the connection to
+/// a process that hangs, and [`detect_dead_peer`] notices a dead machine.
+pub const BULK_PING_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The identity that the server of a connection must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,6 +142,20 @@ fn with_defaults(endpoint: Endpoint) -> Endpoint {
         .initial_connection_window_size(16 << 20)
 }
 
+/// Makes a TCP connection fail once its peer has acknowledged nothing for `timeout`, even while it
+/// is idle (tcp(7)). The timeout must be at least 4 s.
+///
+/// # Errors
+/// Fails if the socket options can't be set.
+pub fn detect_dead_peer(socket: &impl AsFd, timeout: Duration) -> io::Result<()> {
+    sockopt::set_socket_keepalive(socket, true)?;
+    sockopt::set_tcp_keepidle(socket, timeout / 4)?;
+    sockopt::set_tcp_keepintvl(socket, timeout / 4)?;
+    #[cfg(target_os = "linux")]
+    sockopt::set_tcp_user_timeout(socket, timeout.as_millis().try_into().unwrap_or(u32::MAX))?;
+    Ok(())
+}
+
 /// Opens a TLS connection to `address`, and fails unless the server is the `expected` peer.
 async fn connect(
     credentials: Credentials,
@@ -140,6 +165,10 @@ async fn connect(
 ) -> io::Result<TokioIo<Connection>> {
     let tcp = TcpStream::connect(&*address).await?;
     tcp.set_nodelay(true)?;
+    if matches!(expected, ExpectedPeer::Exactly(Peer::Node(_)) | ExpectedPeer::AnyNode) {
+        detect_dead_peer(&tcp, AGENT_SILENCE_TIMEOUT)?;
+    }
+
     let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
     // Subscribe before the handshake, so that a revocation during it isn't missed.
     let trust_changes = credentials.verifier().subscribe();

@@ -98,7 +98,7 @@ impl MigrationStream {
         cancel: &CancellationToken,
     ) -> Result<MigrationStream> {
         let mut target =
-            rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
+            rpc::bulk_peer_client(&source.machine, &migration.peer, migration.peer_address)?;
         // Send the target what the task requires of a node. Its offer says which protocol versions
         // it speaks, and how it would take over the task's files.
         let mut requirements = candidate.requirements(&source.machine, id, migration.params)?;
@@ -174,7 +174,7 @@ impl MigrationStream {
     ) -> Result<()> {
         let (items, messages) =
             self.outbox.new_memory_stream(start_message(migration, Vec::new(), self.version));
-        let mut target = rpc::peer_client(machine, &migration.peer, migration.peer_address)?;
+        let mut target = rpc::bulk_peer_client(machine, &migration.peer, migration.peer_address)?;
         let answers = target
             .migrate_memory(messages)
             .await

@@ -10,7 +10,6 @@
 //!
 //! The migration's gRPC stream says where each series belongs among the updates.
 
-use std::io;
 use std::mem::take;
 use std::time::{Duration, Instant};
 
@@ -19,10 +18,10 @@ use bytes::{Buf, BufMut as _, BytesMut};
 use dray_agent_core::compression::AdaptiveCompression;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::MigrationId;
+use dray_pki::connect::detect_dead_peer;
 use dray_pki::tls::{Connection, Credentials, Peer};
 use dray_proto::internal::MigratePages;
 use prost::Message as _;
-use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
@@ -31,7 +30,8 @@ use super::coding::{Pages, pack, unpack};
 use super::outbox::{Outbox, SAMPLE_BYTES};
 
 /// How long the other node may be silent, or accept nothing. Outlasts several TCP retransmissions
-/// and a busy node's pauses.
+/// and a busy node's pauses. TCP enforces it for a reader, which can't just time out: the source
+/// may compare gigabytes without finding a change.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 const END_OF_SERIES: u32 = 0;
@@ -65,7 +65,7 @@ impl PageStreamWriter {
             let connecting =
                 credentials.connect_page_stream(&address, Peer::Node(migration.peer.clone()));
             let mut connection = timeout(STALL_TIMEOUT, connecting).await??;
-            keep_alive(&connection)?;
+            detect_dead_peer(&connection, STALL_TIMEOUT)?;
             connection.write_u64(migration.migration.0).await?;
             connection.flush().await.map(|()| connection)
         };
@@ -124,7 +124,7 @@ impl PageStreamWriter {
 impl PageStreamReader {
     /// Also returns the migration that the stream claims to belong to.
     pub(crate) async fn accept(mut connection: Connection) -> Result<(Self, MigrationId)> {
-        keep_alive(&connection)?;
+        detect_dead_peer(&connection, STALL_TIMEOUT)?;
         let migration = MigrationId(timeout(STALL_TIMEOUT, connection.read_u64()).await??);
         Ok((Self { connection, buffer: BytesMut::new() }, migration))
     }
@@ -150,15 +150,6 @@ impl<R: AsyncRead + Unpin> PageStreamReader<R> {
         let header = MigratePages::decode(self.buffer.split_to(header_bytes))?;
         Ok(Some(unpack(&MigratePages { data: self.buffer.split().freeze(), ..header })?))
     }
-}
-
-/// A reader can't just time out: the source may compare gigabytes without finding a change.
-fn keep_alive(connection: &Connection) -> io::Result<()> {
-    sockopt::set_socket_keepalive(connection, true)?;
-    sockopt::set_tcp_keepidle(connection, STALL_TIMEOUT / 4)?;
-    sockopt::set_tcp_keepintvl(connection, STALL_TIMEOUT / 4)?;
-    let timeout_ms = STALL_TIMEOUT.as_millis().try_into().map_err(io::Error::other)?;
-    Ok(sockopt::set_tcp_user_timeout(connection, timeout_ms)?)
 }
 
 fn frame(mut message: MigratePages) -> Result<impl Buf> {

@@ -21,11 +21,20 @@ impl BandwidthLimit {
     /// Limits each node's egress to `rate`. Like a switch, the link queues packets for 10 ms and
     /// then drops them.
     pub fn all(cluster: &Cluster, rate: &str) -> Result<BandwidthLimit> {
+        Self::with_queue(cluster, &["rate", rate, "burst", "128kb", "latency", "10ms"])
+    }
+
+    /// Limits each node's egress to 1 Mbit/s, with the deep queue of an overloaded uplink.
+    pub fn slow(cluster: &Cluster) -> Result<BandwidthLimit> {
+        Self::with_queue(cluster, &["rate", "1mbit", "burst", "128kb", "latency", "400ms"])
+    }
+
+    /// `limits` are parameters of tc-tbf(8).
+    fn with_queue(cluster: &Cluster, limits: &[&str]) -> Result<BandwidthLimit> {
         let mut shaped = BandwidthLimit { namespaces: Vec::new() };
         for node in cluster.node_names() {
             let namespace = format!("--net={}", cluster.netns(&node)?.display());
-            let limits = ["rate", rate, "burst", "128kb", "latency", "10ms"];
-            tc(&namespace, &[&["qdisc", "add", "dev", LINK, "root", "tbf"], &limits[..]].concat())?;
+            tc(&namespace, &[&["qdisc", "add", "dev", LINK, "root", "tbf"], limits].concat())?;
             shaped.namespaces.push(namespace);
         }
         Ok(shaped)

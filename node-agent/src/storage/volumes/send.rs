@@ -293,7 +293,7 @@ impl Replicator {
             return Ok(VOLUME_POLL_INTERVAL);
         }
 
-        let mut peer = rpc::peer_client(machine, &spec.node, spec.peer_address)?;
+        let mut peer = rpc::bulk_peer_client(machine, &spec.node, spec.peer_address)?;
         let this = self.clone();
         let (inputs, group) = machine.blocking(move |machine| this.open_volumes(machine)).await?;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::link::BandwidthLimit;
 use dray_e2e::manifest::{load, shell, without_min_ready};
 use dray_e2e::wait;
 
@@ -252,6 +253,27 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
         cluster.set_partitioned(&home, false)?;
 
         cluster.audit()
+    })
+}
+
+/// The transfer fills the link for much longer than an HTTP/2 ping may normally take.
+#[test]
+fn volume_migrates_over_a_slow_link() -> Result<()> {
+    with_cluster("slow-link", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        let manifest = shell("db", 1, "trap 'exit 0' TERM; while true; do sleep 0.1; done");
+        let manifest = with_volume(&manifest, "/data").replace("timeout: 20s", "timeout: 90s");
+        cluster.apply(&without_min_ready(&manifest))?;
+        let source = cluster.wait_running("db-0")?.node;
+        let target = if source == "node-1" { "node-2" } else { "node-1" };
+        let run = |script| cluster.ctl(&["exec", "db-0", "--", "sh", "-c", script]);
+        let checksum = run("head -c 2500000 /dev/urandom >/data/file; sync; md5sum /data/file")?;
+
+        let _limit = BandwidthLimit::slow(cluster)?;
+        cluster.migrate_and_wait("db-0", target)?;
+
+        ensure!(run("md5sum /data/file")? == checksum, "the volume's file has changed");
+        Ok(())
     })
 }
 
