@@ -45,7 +45,9 @@ async fn try_send(
     let candidate = preflight(source, id, migration.params, Some(migration))
         .await
         .map_err(failed_while_running)?;
-    let stream = MigrationStream::open(source, migration, id, &candidate, cancel).await;
+    let opening = MigrationStream::open(source, migration, id, &candidate, cancel);
+    let opened = cancel.run_until_cancelled(opening).await;
+    let stream = opened.unwrap_or_else(|| Err(anyhow!("transfer canceled")));
     let stream = stream.map_err(failed_while_running)?;
 
     let request = TransferRequest {

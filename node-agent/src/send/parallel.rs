@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use dray_agent_core::connections::ConnectionScaler;
 use dray_model::assignment::MigrationAssignment;
-use tokio::runtime::Handle;
 
 use super::stream::MigrationStream;
 use crate::machine::Machine;
@@ -33,7 +32,7 @@ impl StreamScaler<'_> {
         }
 
         let opening = self.stream.open_memory_stream(self.machine, self.migration);
-        match Handle::current().block_on(opening) {
+        match self.stream.outbox.block_on(opening).flatten() {
             Ok(()) => tracing::info!("opened parallel memory stream"),
             Err(error) => {
                 tracing::warn!("failed to open parallel memory stream: {error:#}");

@@ -26,6 +26,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{Span, instrument};
 
 use crate::instance::{FreezePriority, lift_io_limits};
@@ -218,7 +219,8 @@ impl Freeze {
         let MigrationSource { machine, node, .. } = &self.source;
 
         // The target's preparation and a quick search for blockers run beside the engine's start.
-        let target_ready = tokio::spawn(self.stream.clone().announce_freeze());
+        let target_ready =
+            AbortOnDropHandle::new(tokio::spawn(self.stream.clone().announce_freeze()));
         let priority = FreezePriority::new(machine, node, self.id());
         let quick_search = self.spawn_blocker_search();
 
@@ -229,7 +231,8 @@ impl Freeze {
         }
         let engine = E::prepare(self)?;
 
-        block_on(target_ready)?.context("the target failed to prepare for the freeze")?;
+        let ready = self.stream.outbox.block_on(target_ready)??;
+        ready.context("the target failed to prepare for the freeze")?;
         let seems_migratable = block_on(quick_search)?;
         self.ensure_not_canceled()?;
 
