@@ -129,7 +129,7 @@ impl CheckpointService for Api {
         self.authorize(&[format!("checkpoint/{name}")], "").await?;
         let (node, address) = self.read(|state| import_target(state, &name)).await??;
         let (messages, broken) = forward_until_error(first, file, size_limit());
-        let response = self.agents.stream_client(&node, address)?.import_checkpoint(messages).await;
+        let response = self.agents.upload_client(&node, address)?.import_checkpoint(messages).await;
         let imported = broken.finish(response, &node)?;
         self.announce_checkpoint(node, name, imported).await
     }

@@ -92,7 +92,7 @@ impl ImageService for Api {
         // The node sees a failed upload only as a stream that ends early, so the client's error is
         // kept separately.
         let (messages, upload_error) = stream::forward_until_error(first, archive, |_| Ok(()));
-        let response = self.agents.stream_client(&node, address)?.import_image(messages).await;
+        let response = self.agents.upload_client(&node, address)?.import_image(messages).await;
         let response = upload_error.finish(response, &node)?;
 
         // Don't trust the names that the node returns: they could overwrite other images.

@@ -108,7 +108,7 @@ impl Api {
         let messages =
             messages.map(|message| internal::StoreVolumeRequest { message: Some(message) });
 
-        let mut agent = self.agents.stream_client(&import.node, import.address)?;
+        let mut agent = self.agents.upload_client(&import.node, import.address)?;
         let stored = match agent.import_volume(messages).await {
             // The archive was complete, even if its stream has broken afterwards.
             Ok(response) => response.into_inner(),

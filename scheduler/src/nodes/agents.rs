@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use dray_model::ids::NodeName;
-use dray_pki::connect::ExpectedPeer;
+use dray_pki::connect::{BULK_PING_TIMEOUT, ExpectedPeer};
 use dray_pki::tls::{Credentials, Peer};
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
 use parking_lot::Mutex;
 use tonic::Status;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 
 /// Maximum size in bytes of a gRPC message to or from a node agent. Twice the agent's own
 /// `MESSAGE_BYTES_MAX`, so that the agent's limit is the one that applies.
@@ -85,10 +85,19 @@ impl AgentChannels {
         node: &NodeName,
         address: SocketAddr,
     ) -> Result<Channel, Status> {
+        self.channel_with(node, address, |endpoint| endpoint)
+    }
+
+    fn channel_with(
+        &self,
+        node: &NodeName,
+        address: SocketAddr,
+        settings: impl FnOnce(Endpoint) -> Endpoint,
+    ) -> Result<Channel, Status> {
         let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
         self.credentials
             .channel_with(&address.to_string(), expected_peer, |endpoint| {
-                endpoint.initial_stream_window_size(STREAM_WINDOW_BYTES)
+                settings(endpoint.initial_stream_window_size(STREAM_WINDOW_BYTES))
             })
             .map_err(|error| {
                 Status::internal(format!(
@@ -107,6 +116,19 @@ impl AgentChannels {
         address: SocketAddr,
     ) -> Result<PeerServiceClient<Channel>, Status> {
         self.dedicated_channel(node, address).map(peer)
+    }
+
+    /// Like [`AgentChannels::stream_client`], for sending enough data to fill a slow link.
+    ///
+    /// # Errors
+    /// Fails if the TLS certificates are invalid.
+    pub fn upload_client(
+        &self,
+        node: &NodeName,
+        address: SocketAddr,
+    ) -> Result<PeerServiceClient<Channel>, Status> {
+        self.channel_with(node, address, |endpoint| endpoint.keep_alive_timeout(BULK_PING_TIMEOUT))
+            .map(peer)
     }
 }
 
