@@ -411,17 +411,16 @@ impl State {
 
     /// Whether a task [is done](Self::is_done), or will be once its sidecars have stopped.
     pub fn is_done_or_finishing(&self, task: &Task) -> bool {
-        let workload = self.workload(&task.id.workload);
-        let is_current = workload.is_some_and(|workload| workload.revision == task.revision);
-        is_current && (self.has_exited(task) || self.is_finishing(task))
+        self.has_current_revision(task) && (self.has_exited(task) || self.is_finishing(task))
     }
 
     /// Whether a task has exited permanently at its workload's current revision.
     pub fn is_done(&self, task: &Task) -> bool {
-        self.has_exited(task)
-            && self
-                .workload(&task.id.workload)
-                .is_some_and(|workload| workload.revision == task.revision)
+        self.has_exited(task) && self.has_current_revision(task)
+    }
+
+    fn has_current_revision(&self, task: &Task) -> bool {
+        self.workload(&task.id.workload).is_some_and(|workload| workload.revision == task.revision)
     }
 
     /// Whether a task belongs to a daemon workload and is therefore pinned to its node.

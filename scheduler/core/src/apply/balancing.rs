@@ -84,6 +84,7 @@ fn is_still_valid(state: &State, preemption: &Preemption) -> bool {
             victim.desired == DesiredState::Run
                 && victim.node.as_ref() == Some(&preemption.node)
                 && !has_stopped(victim)
+                && !state.is_finishing(victim)
                 && priority(state, id) < priority(state, &pending.id)
         })
 }
