@@ -63,7 +63,6 @@ impl RestoreTracer {
         })?;
         seized.recv().map_err(io::Error::other)??;
 
-        tracing::debug!(terminals = terminals.len(), zombies = zombies.len(), "tracing a restore");
         Ok(Some(Self { result, thread }))
     }
 

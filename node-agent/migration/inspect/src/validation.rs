@@ -117,9 +117,7 @@ pub fn validate_images(
     }
     images.check_fields()?;
 
-    let added_restrictions = images.finish()?;
-    tracing::debug!(added_restrictions = added_restrictions.len(), "validated the CRIU images");
-    Ok(added_restrictions)
+    images.finish()
 }
 
 /// Checks only that Dray knows every CRIU image in a directory, and each of their fields.

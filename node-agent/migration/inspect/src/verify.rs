@@ -244,7 +244,6 @@ impl RestoreVerifier {
     /// # Errors
     /// Returns `Unconfined` if the container exceeds its security context, and `Changed` or
     /// `Contents` if it differs from the original. After any error, the container must not run.
-    #[tracing::instrument(level = "debug", skip_all)]
     pub fn verify(
         &mut self,
         spec: &RestoreSpec,
@@ -301,7 +300,6 @@ impl RestoreVerifier {
 
         // Inspect again: the early inspection may have seen CRIU's own mappings, or missed state
         // that was reapplied later.
-        tracing::debug!("inspecting the whole restored container");
         let actual = inspect::all(container).map_err(VerifyError::Inspect)?;
         let differences: Vec<_> = expected.missing_from(&actual).filter(is_unwanted).collect();
         if differences.is_empty() {

@@ -45,9 +45,7 @@ pub(super) fn reopen(expected: &Snapshot, container: &Container) {
             && !shared_descriptors.contains(ProcessFd { process, fd }.to_string().as_str())
         {
             // If this fails, the later comparison reports the hangup as a difference.
-            if let Err(error) = reopen_if_hung_up(container, fact.subject, fd) {
-                tracing::warn!(process, fd, %error, "failed to reopen a restored FIFO");
-            }
+            let _reported_later = reopen_if_hung_up(container, fact.subject, fd);
         }
     }
 }
