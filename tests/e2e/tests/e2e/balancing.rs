@@ -73,6 +73,19 @@ fn migration_for(cluster: &Cluster, reason: &str) -> Result<Migration> {
     })
 }
 
+/// Raises the CPU weight of the cgroup of all tasks, of which `task` is one. A local cluster yields
+/// to the rest of the machine, so beside other tests its tasks could never saturate a node.
+fn guarantee_node_cpu(cluster: &Cluster, task: &str) -> Result<()> {
+    let parent = cluster.layout().cgroup();
+    for (name, highest) in [("cpu.shares", "262144"), ("cpu.weight", "10000")] {
+        for file in cluster.cgroup_paths(task, "cpu", &[name])? {
+            let dir = file.ancestors().find(|dir| dir.ends_with(&parent));
+            std::fs::write(dir.context("the task is outside of its cluster")?.join(name), highest)?;
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
     with_limits("hot", ClusterSize { schedulers: 3, nodes: 2 }, ("200m", "512Mi"), |cluster| {
@@ -89,6 +102,7 @@ fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
         )?;
 
         cluster.ctl(&["uncordon", "node-2"])?;
+        guarantee_node_cpu(cluster, "limited-0")?;
         trigger_load(cluster, "limited-0")?;
         wait_for_output(cluster, &["top", "tasks"], "(at limit)")?;
 
@@ -212,6 +226,10 @@ fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
                 ensure!(after.iter().all(|one| *one == normal), "{after:?}");
                 Ok(())
             })?;
+
+            // A restarted agent aborts any migration that is requested before it has reconnected.
+            let task_runs = || cluster.ctl(&["exec", "frozen-0", "--", "true"]).map(drop);
+            wait::until_ok("the task to be thawed", WAIT_TIMEOUT, task_runs)?;
         }
 
         Ok(())
