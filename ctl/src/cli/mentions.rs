@@ -27,7 +27,7 @@ const SENTENCES: [&str; 1] = [" is set to "];
 fn mentioned_commands_and_flags_exist() {
     let mut root = Cli::command();
     root.build();
-    for wrong in ["frobnicate", "-n shop volume copy", "logs {id} --last 1", "exec -iz TASK sh"] {
+    for wrong in ["frobnicate", "-n shop volume copy", "logs {id} --last 1", "exec -iZ9 TASK sh"] {
         assert!(unknown_word(&root, wrong).is_some(), "{wrong}");
     }
 

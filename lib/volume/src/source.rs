@@ -76,7 +76,7 @@ pub struct BlockSender {
     image: File,
     /// Device number of the tracked loop device.
     device_number: u64,
-    /// Changes when the loop device is attached anew. Between two attachments, `e2fsck` may write
+    /// Changes when the loop device is attached again. Between two attachments, `e2fsck` may write
     /// to the image unseen.
     attachment_number: u64,
     tracker: WriteTracker,

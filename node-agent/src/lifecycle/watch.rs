@@ -72,7 +72,7 @@ fn report_exit(run: &ContainerRun, id: &InstanceId, mut main: ExitInfo) {
     let task = lifecycle.node.task(id).ok();
     let to_sync = task.filter(|task| needs_output_sync(machine, id, Some(task), &main.0));
     if let Some(task) = &to_sync {
-        main = sync_or_fail(lifecycle, id, task, main);
+        main = exit_after_sync(lifecycle, id, task, main);
     }
 
     // The sidecars may take their whole grace period. The exit is synced and reported first, or a
@@ -84,7 +84,7 @@ fn report_exit(run: &ContainerRun, id: &InstanceId, mut main: ExitInfo) {
 
         // The sidecars may have written more while they stopped.
         if let Some(task) = &to_sync {
-            main = sync_or_fail(lifecycle, id, task, main);
+            main = exit_after_sync(lifecycle, id, task, main);
         }
     }
 
@@ -239,7 +239,7 @@ pub(crate) fn exit_info(exit: Option<ShimExit>) -> ExitInfo {
 
 /// Syncs the writes of a task that the exit of its main container completes. Returns that exit, or
 /// a failure if the outcome of the sync can't be recorded.
-fn sync_or_fail(
+fn exit_after_sync(
     lifecycle: &Lifecycle,
     id: &InstanceId,
     task: &TaskAssignment,

@@ -180,8 +180,8 @@ impl IncomingFilesystems {
             incoming.permits.push(Handover::permit(dir));
 
             for filesystem in bundle.filesystems() {
-                let spares = SpareSource::CreatedIn(filesystem.files);
-                incoming.spare_files.add(member.number, filesystem.destination, spares);
+                let spare_source = SpareSource::CreatedIn(filesystem.files);
+                incoming.spare_files.add(member.number, filesystem.destination, spare_source);
             }
             incoming.containers.push((member, bundle));
         }
@@ -371,8 +371,8 @@ impl IncomingFilesystems {
             let dir = File::open(&filesystem.files)?;
             let spare_files =
                 (0..SPARE_FILES).map(|_| create_unnamed(&dir)).collect::<Result<_, _>>()?;
-            let spares = SpareSource::Ready(spare_files);
-            self.spare_files.add(member.number, filesystem.destination.clone(), spares);
+            let spare_source = SpareSource::Ready(spare_files);
+            self.spare_files.add(member.number, filesystem.destination.clone(), spare_source);
 
             let archive = archive_of(member, &filesystem);
             let (_sidecar, kind) = archive.split();
@@ -441,8 +441,8 @@ fn reserve_disk_space(machine: &Machine, bundle: &Bundle) -> Result<()> {
 }
 
 impl SpareFiles {
-    fn add(&self, container: u32, mount: PathBuf, spares: SpareSource) {
-        self.0.lock().insert((container, mount), spares);
+    fn add(&self, container: u32, mount: PathBuf, spare_source: SpareSource) {
+        self.0.lock().insert((container, mount), spare_source);
     }
 
     /// Takes a file on the file system that a container has at `mount`.

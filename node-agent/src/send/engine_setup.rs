@@ -49,7 +49,7 @@ impl OutgoingTransfer<'_> {
         }
 
         // The task's vDSO needn't be replaced if the target's is identical, so give pre-restore the
-        // target's to compare. Tests that have only one kernel use the failpoint to withhold it,
+        // target's to compare. Tests that have only one kernel use the failpoint to hide it,
         // which makes them exercise the replacement.
         if self.source.machine.failpoint_blocking("source-comparing-vdso").is_ok() {
             pre_restore.set_target_vdso(&self.stream.target_vdso);

@@ -18,7 +18,7 @@ pub(super) struct Inspection {
     pub(super) blockers: Vec<Blocker>,
     pub(super) engine: MigrationEngine,
     /// Why the engine isn't pre-restore, if that is wanted.
-    pub(super) pre_restore_obstacle: Option<String>,
+    pub(super) pre_restore_blocker: Option<String>,
     pub(super) demand: TaskDemand,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn inspect(
         report: candidate.report,
         blockers,
         engine,
-        pre_restore_obstacle: unsupported,
+        pre_restore_blocker: unsupported,
         demand,
     })
 }

@@ -58,7 +58,7 @@ pub(super) async fn preflight(
     let files_bytes = inspection.demand.needs.disk_bytes.saturating_sub(bytes_on_target);
     let inputs = estimate_inputs(source, &id.task, &target, &inspection, params);
     let mut estimate = cost::estimate(&inspection.report, files_bytes, &inputs);
-    estimate.engine_reason = inspection.pre_restore_obstacle.unwrap_or_default();
+    estimate.engine_reason = inspection.pre_restore_blocker.unwrap_or_default();
 
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
 }
@@ -85,7 +85,7 @@ fn source_findings(
         .collect();
 
     if params.engine == MigrationEngine::PreRestore
-        && let Some(cause) = &inspection.pre_restore_obstacle
+        && let Some(cause) = &inspection.pre_restore_blocker
     {
         findings.push(offer::finding(Severity::Blocker, "Engine", format!("{cause}: {USE_AUTO}")));
     }

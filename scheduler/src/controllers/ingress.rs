@@ -71,7 +71,7 @@ struct ConfigureAttempt {
     /// Whether Caddy was available throughout, and the inputs haven't changed since.
     is_up_to_date: bool,
     errors: Errors,
-    /// Spares Caddy from validating the same invalid texts again.
+    /// Saves Caddy from validating the same invalid texts again.
     refusals: Refusals,
 }
 

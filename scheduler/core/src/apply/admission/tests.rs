@@ -325,7 +325,7 @@ fn recreated_namespace_has_no_old_events() {
 }
 
 #[test]
-fn deletion_of_an_empty_namespace_spares_what_was_created_meanwhile() {
+fn deletion_of_an_empty_namespace_keeps_what_was_created_meanwhile() {
     let mut state = with_team(permissive());
     let delete = || Op::DeleteEmptyNamespace { name: "team".into() };
     run(&mut state, ADMIN, apply("late.team", &json!({}))).unwrap();
