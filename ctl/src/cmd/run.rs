@@ -104,6 +104,7 @@ pub(crate) struct Args {
     #[arg(short, long, value_name = "SOURCE:PATH[:ro]", value_parser = docker::parse_mount)]
     volume: Vec<Mount>,
     /// When to restart the container: no, on-failure[:N] or always
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help text")]
     #[arg(long, value_name = "POLICY", default_value = "no", value_parser = docker::parse_restart)]
     restart: wire::RestartPolicy,
     /// Working directory inside the container
