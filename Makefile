@@ -176,8 +176,8 @@ $(TOOLS)/bin/cargo-deny:
 bench: images caddy ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
 	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client perf:linux-perf
 	examples/images/build.sh openjdk gunicorn
-	cargo build --locked --release $(BINARIES)
-	target/release/dray-bench
+	cargo build --locked --profile release-lto $(BINARIES)
+	target/release-lto/dray-bench
 	$(MAKE) replay
 
 replay: ## the balancer on traces of real clusters (TRACES=DIRECTORY), and the time of a round with 5,000 nodes

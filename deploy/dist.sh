@@ -8,7 +8,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/host/kernel.sh
 umask 022
 
-readonly profile=${1:-release} dist=$PWD/target/dist
+readonly profile=${1:-release-lto} dist=$PWD/target/dist
 readonly built=target/${profile/#dev/debug} stage=$dist/stage
 work=$(mktemp -d /var/tmp/dray-dist.XXXXXX)
 trap 'rm -rf "$work"' EXIT
