@@ -66,6 +66,17 @@ pub async fn try_call<T>(limit: Duration, call: impl Future<Output = RpcResult<T
     Some(timeout(limit, call).await.ok()?.ok()?.into_inner())
 }
 
+/// Why a scheduler has rejected a node's agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NodeRejection {
+    /// The scheduler's Raft log doesn't continue the one that the node has seen.
+    #[error(transparent)]
+    Log(LogMismatch),
+    /// The node is connected with another boot ID.
+    #[error("two machines run as this node, so its tasks may run twice")]
+    Cloned,
+}
+
 /// A scheduler's handle for reading and writing the replicated cluster state.
 #[derive(Debug, Clone)]
 pub struct Cluster {
@@ -83,7 +94,7 @@ pub struct Cluster {
     /// restarts.
     serial: Arc<AtomicU64>,
     /// When and why this scheduler last rejected each node's agent.
-    refused: Arc<Mutex<BTreeMap<NodeName, (Instant, LogMismatch)>>>,
+    refused: Arc<Mutex<BTreeMap<NodeName, (Instant, NodeRejection)>>>,
     /// The ID of the last other cluster whose scheduler has contacted this one.
     other_cluster: Arc<Mutex<Option<String>>>,
     /// Why the last scheduled backup failed. Empty if it didn't.
@@ -239,7 +250,7 @@ impl Cluster {
     }
 
     /// Records why a node's agent was rejected, for `cluster status`. `None` clears the record.
-    pub fn record_rejection(&self, node: &NodeName, reason: Option<LogMismatch>) {
+    pub fn record_rejection(&self, node: &NodeName, reason: Option<NodeRejection>) {
         let mut refused = self.refused.lock();
         match reason {
             Some(reason) => refused.insert(node.clone(), (Instant::now(), reason)),
@@ -266,7 +277,7 @@ impl Cluster {
     }
 
     /// Returns the nodes that this scheduler has recently rejected.
-    pub fn refused_nodes(&self) -> BTreeMap<NodeName, LogMismatch> {
+    pub fn refused_nodes(&self) -> BTreeMap<NodeName, NodeRejection> {
         let mut refused = self.refused.lock();
         refused.retain(|_, (at, _)| at.elapsed() < REJECTED_NODE_TTL);
         refused.iter().map(|(node, (_, reason))| (node.clone(), *reason)).collect()

@@ -25,7 +25,7 @@ use super::error::invalid;
 use super::stream::ResponseStream;
 use crate::access::auth::denied;
 use crate::access::auth::user::Credential;
-use crate::cluster::state_backup;
+use crate::cluster::{NodeRejection, state_backup};
 use crate::raft::error::{InitializeError, ReadError};
 
 /// Well within the 4 MiB that gRPC clients accept by default.
@@ -148,7 +148,8 @@ impl Api {
     /// Refuses the backup of a cluster that none of the connecting nodes belongs to.
     fn check_nodes_belong_to(&self, cluster: ClusterId) -> Result<(), Status> {
         let nodes = self.cluster.refused_nodes();
-        if nodes.values().any(|why| *why == LogMismatch::EmptyScheduler { node: cluster }) {
+        let of_this_cluster = NodeRejection::Log(LogMismatch::EmptyScheduler { node: cluster });
+        if nodes.values().any(|why| *why == of_this_cluster) {
             return Ok(());
         }
 

@@ -46,7 +46,7 @@ use wire::session_service_server::{self, SessionServiceServer};
 use crate::access::auth;
 use crate::api::error::refusal_status;
 use crate::cluster::trust::Renewer;
-use crate::cluster::{Cluster, RpcResult};
+use crate::cluster::{Cluster, NodeRejection, RpcResult};
 use crate::nodes::session_registry::{SessionRegistry, SessionSignals};
 use crate::nodes::transfers::ProgressTracker;
 use crate::nodes::upgrade::{ProtocolRange, check_agent};
@@ -106,13 +106,15 @@ impl SessionService {
         }
     }
 
-    /// Refuses another boot of a node while the known one is alive.
+    /// Refuses another boot of a node while the known one is alive. The refused machine may be the
+    /// original, with its tasks still running, so `cluster status` shows the refusal.
     fn check_not_cloned(&self, name: &NodeName, info: &NodeInfo) -> Result<(), Status> {
         let is_other_boot = self
             .cluster
             .handle()
             .view(|state| state.node(name).is_some_and(|node| node.info.boot_id != info.boot_id));
         if is_other_boot && self.sessions.is_connected(name) {
+            self.cluster.record_rejection(name, Some(NodeRejection::Cloned));
             return Err(Status::unavailable(format!(
                 "another machine is running as {name}; if this one is its clone, run `clusterctl \
                  leave` here"

@@ -223,4 +223,7 @@ async fn clone_of_a_connected_node_is_refused() {
             assert!(refused.err().unwrap().message().contains("another machine is running as node-1"));
         }
     }
+
+    let status = lab.status(1).await;
+    assert!(status.schedulers[0].refused_nodes["node-1"].contains("two machines run as this node"));
 }

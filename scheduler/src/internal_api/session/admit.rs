@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::SessionService;
 use crate::api::error::refusal_status;
+use crate::cluster::NodeRejection;
 use crate::raft::error::ReadError;
 
 /// How long a node agent is kept waiting while a new leader collects the Raft log positions that
@@ -128,7 +129,7 @@ impl SessionService {
     }
 
     fn refuse(&self, node: &NodeName, mismatch: LogMismatch) -> Status {
-        self.cluster.record_rejection(node, Some(mismatch));
+        self.cluster.record_rejection(node, Some(NodeRejection::Log(mismatch)));
         Reason::LogMismatch.status(mismatch.to_string())
     }
 }
