@@ -144,10 +144,26 @@ impl Api {
         let unavailable =
             statuses.iter().filter(|one| one.cluster_id != cluster_id).map(|one| one.id).collect();
         let op = Op::ChangeMembership(MembershipChange::Remove { id, unavailable });
-        let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
+        let written = self.write(op, WriteOptions { request_id, validate_only }).await;
+        let has_leader = !self.cluster.is_cut_off();
+        let (state, _) = written.map_err(|error| removal_error(error, id, has_leader))?;
         let voters = u32::try_from(state.members().voters().count()).unwrap_or(u32::MAX);
         Ok(wire::RemoveSchedulerResponse { voters })
     }
+}
+
+/// Explains why scheduler `id` wasn't removed. A leader defers a removal until it replicates to a
+/// quorum of the remaining voters. If it never does, the write fails as if there were no leader.
+fn removal_error(error: Status, id: u64, has_leader: bool) -> Status {
+    if !has_leader || Reason::of(&error) != Some(Reason::NoLeader) {
+        return error;
+    }
+
+    Reason::MembershipRefused.status(format!(
+        "scheduler {id} was not removed, because the leader doesn't reach a quorum of the \
+         remaining schedulers; run `clusterctl cluster status` on the leader's machine to see \
+         which are unreachable, and retry"
+    ))
 }
 
 /// Returns why `other`, which was found at `address`, can't be in a cluster with `own`.
@@ -198,6 +214,16 @@ fn unreachable(address: SocketAddr, why: &Status) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deferred_removal_is_not_blamed_on_an_election() {
+        let reason = |original: Reason, has_leader| {
+            Reason::of(&removal_error(original.status("failed"), 2, has_leader))
+        };
+        assert_eq!(reason(Reason::NoLeader, true), Some(Reason::MembershipRefused));
+        assert_eq!(reason(Reason::NoLeader, false), Some(Reason::NoLeader));
+        assert_eq!(reason(Reason::OutcomeUnknown, true), Some(Reason::OutcomeUnknown));
+    }
 
     #[test]
     fn incompatibility_names_the_setting() {
