@@ -28,6 +28,8 @@ pub(super) struct TaskFiles {
     pub(super) written_bytes: u64,
     /// The layers of the task's images, by the checksum of their inode numbers.
     layers: BTreeMap<u64, PathBuf>,
+    /// Whether `identity` has the results of a search of the task's open files.
+    has_searched_open_files: bool,
 }
 
 /// A root or tmpfs, which is copied file by file.
@@ -62,11 +64,12 @@ impl TaskFiles {
         let open = OpenFiles::of(machine, members)?;
         files.identity.lucene_lock = open.lucene_lock()?;
         files.identity.sensitive_file = open.sensitive_file(files.stable_devices.clone())?;
+        files.has_searched_open_files = true;
         Ok(files)
     }
 
-    /// Fails if the task depends on numbers that no target can keep. Searches the open files
-    /// itself, so that it also works without the more expensive [`TaskFiles::inspect`].
+    /// Fails if the task depends on numbers that no target can keep. Searches the open files,
+    /// unless the more expensive [`TaskFiles::inspect`] already has.
     pub(super) fn check_renumbering(
         &self,
         machine: &Machine,
@@ -77,15 +80,17 @@ impl TaskFiles {
             return Ok(());
         }
 
-        let open = OpenFiles::of(machine, members)?;
-        let mut identity = self.identity.clone();
-        identity.lucene_lock = open.lucene_lock()?;
-
-        // The search for databases reads from the task's files, so it runs only if it matters.
         let device_change = machine.config.shares_kernel().then_some(Renumbering::SharedKernel);
-        if device_change.is_some() {
-            let volumes = volume_devices(machine, id)?.into_values().collect();
-            identity.sensitive_file = open.sensitive_file(volumes)?;
+        let mut identity = self.identity.clone();
+        if !self.has_searched_open_files {
+            let open = OpenFiles::of(machine, members)?;
+            identity.lucene_lock = open.lucene_lock()?;
+
+            // The search for databases reads from the task's files, so it runs only if it matters.
+            if device_change.is_some() {
+                let volumes = volume_devices(machine, id)?.into_values().collect();
+                identity.sensitive_file = open.sensitive_file(volumes)?;
+            }
         }
 
         identity.admit(device_change)?;
