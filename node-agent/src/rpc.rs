@@ -12,7 +12,7 @@ use dray_agent_core::fence::PeerSilence;
 use dray_linux::clock::boot_ms;
 use dray_model::NodeName;
 use dray_model::assignment::PeerNode;
-use dray_pki::connect::{BULK_PING_TIMEOUT, ExpectedPeer};
+use dray_pki::connect::ExpectedPeer;
 use dray_pki::tls::Peer;
 use dray_proto::internal::ContactRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
@@ -53,9 +53,7 @@ pub(crate) fn bulk_peer_client(
     address: impl Display,
 ) -> Result<PeerServiceClient<Channel>> {
     let expected = ExpectedPeer::Exactly(Peer::Node(node.clone()));
-    let channel = machine.credentials.channel_with(&address.to_string(), expected, |endpoint| {
-        endpoint.keep_alive_timeout(BULK_PING_TIMEOUT)
-    })?;
+    let channel = machine.credentials.bulk_channel_to(&address.to_string(), expected)?;
     Ok(PeerServiceClient::new(channel))
 }
 

@@ -106,6 +106,20 @@ impl Credentials {
         self.channel_with(address, expected, |endpoint| endpoint)
     }
 
+    /// Like [`Credentials::channel_to`], for sending enough data to fill a slow link.
+    ///
+    /// # Errors
+    /// Fails if the address is malformed.
+    pub fn bulk_channel_to(
+        &self,
+        address: &str,
+        expected: ExpectedPeer,
+    ) -> Result<Channel, ChannelError> {
+        self.channel_with(address, expected, |endpoint| {
+            endpoint.keep_alive_timeout(BULK_PING_TIMEOUT)
+        })
+    }
+
     /// Like [`Credentials::channel_to`], but lets `settings` override the default endpoint
     /// settings.
     ///

@@ -1,7 +1,7 @@
 //! Sends a task to a migration's target: checks the task, opens the stream, runs the transfer's
 //! [phases](super::phases), and reports the outcome.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use dray_agent_core::InstanceEvent;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
@@ -46,9 +46,8 @@ async fn try_send(
         .await
         .map_err(failed_while_running)?;
     let opening = MigrationStream::open(source, migration, id, &candidate, cancel);
-    let opened = cancel.run_until_cancelled(opening).await;
-    let stream = opened.unwrap_or_else(|| Err(anyhow!("transfer canceled")));
-    let stream = stream.map_err(failed_while_running)?;
+    let opened = cancel.run_until_cancelled(opening).await.context("transfer canceled");
+    let stream = opened.flatten().map_err(failed_while_running)?;
 
     let request = TransferRequest {
         params: migration.params,

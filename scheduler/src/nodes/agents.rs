@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use dray_model::ids::NodeName;
-use dray_pki::connect::{BULK_PING_TIMEOUT, ExpectedPeer};
+use dray_pki::connect::{ChannelError, ExpectedPeer};
 use dray_pki::tls::{Credentials, Peer};
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
 use parking_lot::Mutex;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 /// Maximum size in bytes of a gRPC message to or from a node agent. Twice the agent's own
 /// `MESSAGE_BYTES_MAX`, so that the agent's limit is the one that applies.
@@ -85,25 +85,12 @@ impl AgentChannels {
         node: &NodeName,
         address: SocketAddr,
     ) -> Result<Channel, Status> {
-        self.channel_with(node, address, |endpoint| endpoint)
-    }
-
-    fn channel_with(
-        &self,
-        node: &NodeName,
-        address: SocketAddr,
-        settings: impl FnOnce(Endpoint) -> Endpoint,
-    ) -> Result<Channel, Status> {
         let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
         self.credentials
             .channel_with(&address.to_string(), expected_peer, |endpoint| {
-                settings(endpoint.initial_stream_window_size(STREAM_WINDOW_BYTES))
+                endpoint.initial_stream_window_size(STREAM_WINDOW_BYTES)
             })
-            .map_err(|error| {
-                Status::internal(format!(
-                    "failed to create a channel to the agent on {node}: {error}"
-                ))
-            })
+            .map_err(|error| channel_failure(node, &error))
     }
 
     /// Like [`AgentChannels::peer_client`], with a connection of its own.
@@ -127,8 +114,9 @@ impl AgentChannels {
         node: &NodeName,
         address: SocketAddr,
     ) -> Result<PeerServiceClient<Channel>, Status> {
-        self.channel_with(node, address, |endpoint| endpoint.keep_alive_timeout(BULK_PING_TIMEOUT))
-            .map(peer)
+        let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
+        let channel = self.credentials.bulk_channel_to(&address.to_string(), expected_peer);
+        channel.map(peer).map_err(|error| channel_failure(node, &error))
     }
 }
 
@@ -137,4 +125,8 @@ pub fn peer(channel: Channel) -> PeerServiceClient<Channel> {
     PeerServiceClient::new(channel)
         .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(AGENT_MESSAGE_BYTES_MAX)
+}
+
+fn channel_failure(node: &NodeName, error: &ChannelError) -> Status {
+    Status::internal(format!("failed to create a channel to the agent on {node}: {error}"))
 }
