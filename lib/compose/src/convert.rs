@@ -16,7 +16,7 @@ mod ports;
 mod services;
 mod units;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use groups::ServiceGroup;
 use objects::DataKind;
@@ -41,6 +41,7 @@ struct Context<'a> {
     inputs: &'a Inputs<'a>,
     report: &'a mut Diagnostics,
     objects: BTreeMap<(DataKind, String), Node>,
+    inactive_objects: BTreeSet<String>,
     external: Vec<External>,
     builds: Vec<ImageBuild>,
 }
@@ -56,6 +57,7 @@ pub(crate) fn project(merged: &MergedProject<'_>, report: &mut Diagnostics) -> P
         inputs: merged.inputs,
         report,
         objects: BTreeMap::new(),
+        inactive_objects: BTreeSet::new(),
         external: Vec::new(),
         builds: Vec::new(),
     };
@@ -70,6 +72,7 @@ pub(crate) fn project(merged: &MergedProject<'_>, report: &mut Diagnostics) -> P
         external: cx.external,
         workloads,
         inactive,
+        inactive_objects: cx.inactive_objects,
         builds: cx.builds,
         warnings: Vec::new(),
     }
@@ -98,6 +101,10 @@ fn manifests_of(cx: &Context<'_>, wanted: DataKind) -> Vec<Manifest> {
 fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     keys::check_project(&cx.merged.root, cx.report)?;
     let services = services::all(cx)?;
+    for service in services.iter().filter(|service| !service.is_active) {
+        cx.inactive_objects.extend(objects::possible_names(service));
+    }
+
     let groups = groups::all(&services)?;
     let mut workloads = Vec::new();
     let mut inactive = Vec::new();

@@ -23,7 +23,7 @@ mod report;
 pub mod short_syntax;
 mod source;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bundle::BundleSource;
@@ -77,6 +77,8 @@ pub struct Project {
     pub workloads: Vec<Workload>,
     /// Names of the workloads that belong only to inactive Compose profiles.
     pub inactive: Vec<String>,
+    /// Names of the Secrets and Configs that the services of inactive profiles may generate.
+    pub inactive_objects: BTreeSet<String>,
     /// The container images to build before the workloads are applied.
     pub builds: Vec<ImageBuild>,
     /// Warnings about Compose settings that are ignored or behave differently than in Docker.

@@ -122,8 +122,7 @@ async fn project_is_pruned_and_deleted_with_the_callers_rights() {
     let kept = |why: &str| Message::Note(format!("namespace/shop is kept because {why}"));
 
     let project = request("old: {image: i, environment: [PASSWORD=a]}");
-    let applying = ComposeServiceClient::new(admin.clone()).apply_compose(project).await.unwrap();
-    applying.into_inner().try_collect::<Vec<_>>().await.unwrap();
+    deploy(&admin, project).await;
     WorkloadServiceClient::new(admin.clone()).put_workload(workload("own.shop", 0)).await.unwrap();
     let token = lab.put_user("ann", &["operator:shop"]).await.text;
     let tenant = lab.anonymous(1).with_token(&token).unwrap();
@@ -172,4 +171,32 @@ async fn project_is_pruned_and_deleted_with_the_callers_rights() {
 
     assert_eq!(delete(&tenant, deletion("")).await.unwrap(), [kept("you may not delete it")]);
     assert_eq!(delete(&admin, deletion("")).await.unwrap(), [deleted("namespace/shop")]);
+}
+
+/// Calls `ApplyCompose`, and waits for its end.
+async fn deploy(channel: &Channel, request: wire::ApplyComposeRequest) {
+    let applying = ComposeServiceClient::new(channel.clone()).apply_compose(request).await.unwrap();
+    applying.into_inner().try_collect::<Vec<_>>().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pruning_keeps_the_secrets_of_inactive_services() {
+    let (_lab, admin) = TestCluster::start_single().await;
+    let tools = "tools: {image: i, profiles: [x], environment: [PASSWORD=a], secrets: [db_login], \
+                 volumes: ['./db.env:/login:ro']}\nsecrets: {db_login: {environment: TAG}}";
+    let profiles = vec!["x".to_owned()];
+    let with_tools = wire::ApplyComposeRequest { profiles, ..request(tools) };
+    deploy(&admin, with_tools).await;
+
+    let by_hand = wire::DeleteWorkloadRequest { name: "tools.shop".into(), ..Default::default() };
+    WorkloadServiceClient::new(admin.clone()).delete_workload(by_hand).await.unwrap();
+
+    let prune = |other: &str| wire::DeleteComposeRequest { prune: true, ..deletion(other) };
+    let messages = delete(&admin, prune(tools)).await.unwrap();
+    assert!(messages.is_empty(), "{messages:?}");
+
+    let messages = delete(&admin, prune("")).await.unwrap();
+    for object in ["secret/tools-env.shop", "secret/db-login.shop", "config/tools-login.shop"] {
+        assert!(messages.contains(&Message::Deleted(object.into())), "{messages:?}");
+    }
 }

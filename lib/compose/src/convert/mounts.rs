@@ -56,6 +56,11 @@ impl Mount<'_> {
         }
     }
 
+    /// Returns the name of the Config or Secret that has the files, if this mounts any.
+    pub(super) fn object_name(&self, service: &Service<'_>) -> String {
+        sanitize_name(&format!("{}{}", service.name, self.target))
+    }
+
     pub(super) fn is_nested_in(&self, outer: &Mount<'_>) -> bool {
         self.target != outer.target && outer.covers(self.target)
     }

@@ -96,6 +96,26 @@ pub(super) fn key_for(name: &str) -> String {
     }
 }
 
+/// Returns every name that a Secret or Config generated for a service can have. Reads no file or
+/// variable, and skips invalid entries, so that it works for a service of an inactive profile.
+pub(super) fn possible_names(service: &Service<'_>) -> Vec<String> {
+    let mut names = vec![environment_secret_name(service)];
+    for section in ["secrets", "configs"] {
+        for reference in service.node.items_at(section).unwrap_or_default() {
+            if let Ok(Some(source)) = reference.text_at("source") {
+                names.push(sanitize_name(source));
+            }
+        }
+    }
+
+    names.extend(service.mounts.iter().map(|mount| mount.object_name(service)));
+    names
+}
+
+fn environment_secret_name(service: &Service<'_>) -> String {
+    sanitize_name(&format!("{}-env", service.name))
+}
+
 /// Converts a Compose service's `secrets` and `configs` to files mounted in its container.
 pub(super) fn secrets_and_configs(
     cx: &mut Context<'_>,
@@ -200,7 +220,7 @@ fn record_external(
 pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut variables = read_env_files(cx, service)?;
     variables.extend(service.node.entries_at("environment")?.iter().cloned());
-    let secret = sanitize_name(&format!("{}-env", service.name));
+    let secret = environment_secret_name(service);
     for (name, node) in variables.iter().filter(|(_, node)| !node.is_null()) {
         let (field, value) = match node.text()? {
             value if looks_secret(name, value) => (

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::Mount;
 use crate::convert::objects::{DataKind, OBJECT_BYTES_MAX, key_for};
-use crate::convert::{Context, Service, sanitize_name};
+use crate::convert::{Context, Service};
 use crate::inputs::Inputs;
 use crate::limits::VALUE_BYTES;
 use crate::node::{Node, Result, normalize_path};
@@ -35,7 +35,7 @@ pub(super) fn add_files(
 
     let is_private = |file: &ListedFile| file.permissions.is_private || file.path.ends_with(".env");
     let kind = if files.iter().any(is_private) { DataKind::Secret } else { DataKind::Config };
-    let name = sanitize_name(&format!("{}{}", service.name, mount.target));
+    let name = mount.object_name(service);
     let nested_mounts: Vec<_> =
         service.mounts.iter().filter(|other| other.is_nested_in(mount)).collect();
     // Builds an item of the container's `files`. `reference` is `OBJECT/KEY` to mount one file, or

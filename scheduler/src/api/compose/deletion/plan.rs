@@ -69,7 +69,10 @@ impl DeletionPlan {
             plan.add_volumes(project, &volumes);
         }
 
-        let secrets = obsolete_secrets(project, state, &plan.former_users);
+        let mut secrets = obsolete_secrets(project, state, &plan.former_users);
+        if scope == Scope::Orphans {
+            secrets.retain(|object| !is_for_inactive_service(object, project));
+        }
         plan.leftovers.extend(secrets);
         plan
     }
@@ -179,6 +182,13 @@ pub(super) fn obsolete_secrets(
     }
 
     obsolete
+}
+
+/// Whether a secret or config of the project is still in its files, but only for a service of an
+/// inactive profile. That service may have no workload now, but a volume that needs the password.
+fn is_for_inactive_service(object: &Change, project: &CheckedProject) -> bool {
+    let Change::Secret(id) = object else { return false };
+    project.converted.inactive_objects.contains(&namespace::short(&id.name))
 }
 
 /// Returns the volumes of the services in a project's files whose workloads are gone.
