@@ -136,7 +136,8 @@ async fn project_is_pruned_and_deleted_with_the_callers_rights() {
 
     let dry_run = wire::DeleteComposeRequest { validate_only: true, ..deletion("") };
     let orphan = Message::Orphan("old.shop".into());
-    let wanted = [orphan, deleted("workload/db.shop"), deleted("secret/db-env.shop")];
+    let note = kept("you may not delete it");
+    let wanted = [orphan, deleted("workload/db.shop"), deleted("secret/db-env.shop"), note];
     assert_eq!(delete(&tenant, dry_run).await.unwrap(), wanted);
 
     let dry_run = wire::DeleteComposeRequest { validate_only: true, ..prune.clone() };
@@ -153,8 +154,8 @@ async fn project_is_pruned_and_deleted_with_the_callers_rights() {
     assert_eq!(delete(&tenant, deletion("")).await.unwrap(), wanted);
 
     let dry_run = wire::DeleteComposeRequest { validate_only: true, ..deletion("") };
-    let messages = delete(&tenant, dry_run).await.unwrap();
-    assert!(messages.is_empty(), "{messages:?}");
+    let note = kept("it still has workload/own.shop");
+    assert_eq!(delete(&admin, dry_run).await.unwrap(), [note]);
 
     let note = kept("it still has workload/own.shop");
     assert_eq!(delete(&admin, deletion("")).await.unwrap(), [note]);
@@ -199,4 +200,16 @@ async fn pruning_keeps_the_secrets_of_inactive_services() {
     for object in ["secret/tools-env.shop", "secret/db-login.shop", "config/tools-login.shop"] {
         assert!(messages.contains(&Message::Deleted(object.into())), "{messages:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dry_run_of_a_deletion_lists_the_generated_namespace() {
+    let (_lab, admin) = TestCluster::start_single().await;
+    deploy(&admin, request("")).await;
+
+    let dry_run = wire::DeleteComposeRequest { validate_only: true, ..deletion("") };
+    let objects = ["workload/db.shop", "secret/db-env.shop", "namespace/shop"];
+    let wanted = objects.map(|object| Message::Deleted(object.into()));
+    assert_eq!(delete(&admin, dry_run).await.unwrap(), wanted);
+    get::<wire::Namespace>(admin, "shop").await.unwrap();
 }

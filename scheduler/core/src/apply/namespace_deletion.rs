@@ -48,17 +48,33 @@ pub(super) fn delete_if_empty(state: &mut State, name: &str) -> OpResult {
     let Some(object) = state.namespace(name).cloned() else {
         return Err(Refusal::UnknownNamespace { name: name.into() });
     };
-    if let Some(content) = find_content(state, name) {
-        return Err(Refusal::NamespaceNotEmpty { name: name.into(), content });
-    }
+    check_namespace_is_empty(state, name, &BTreeSet::new())?;
 
     delete(state, object)
 }
 
-/// Returns one of the objects in a namespace, as `KIND/NAME`, unless it is empty.
-fn find_content(state: &State, name: &str) -> Option<String> {
-    if let Some(workload) = state.workloads_in(name).find(|workload| !workload.deleting) {
-        return Some(format!("workload/{}", workload.name));
+/// Checks that a namespace has nothing but `ignored` objects, and workloads that are being deleted.
+///
+/// # Errors
+///
+/// Returns [`Refusal::NamespaceNotEmpty`] with one of the other objects.
+pub fn check_namespace_is_empty(
+    state: &State,
+    name: &str,
+    ignored: &BTreeSet<Change>,
+) -> Result<(), Refusal> {
+    match find_content(state, name, ignored) {
+        Some(content) => Err(Refusal::NamespaceNotEmpty { name: name.into(), content }),
+        None => Ok(()),
+    }
+}
+
+/// Returns one of the objects in a namespace that aren't `ignored`, as `KIND/NAME`.
+fn find_content(state: &State, name: &str, ignored: &BTreeSet<Change>) -> Option<String> {
+    for workload in state.workloads_in(name) {
+        if !workload.deleting && !ignored.contains(&Change::Workload(workload.name.clone())) {
+            return Some(format!("workload/{}", workload.name));
+        }
     }
 
     for checkpoint in state.checkpoints().values() {
@@ -67,19 +83,27 @@ fn find_content(state: &State, name: &str) -> Option<String> {
         }
     }
 
-    if let Some(volume) = state.volumes_in(name).next() {
-        return Some(format!("volume/{}", volume.id));
+    for volume in state.volumes_in(name) {
+        if !ignored.contains(&Change::Volume(Box::new(volume.id.clone()))) {
+            return Some(format!("volume/{}", volume.id));
+        }
     }
 
     for object in state.objects().values() {
         let definition = &object.definition;
         // A namespace is in itself.
-        if definition.namespace() == Some(name) && definition.spec.as_namespace().is_none() {
+        if definition.namespace() == Some(name)
+            && definition.spec.as_namespace().is_none()
+            && !ignored.contains(&Change::Object(definition.key()))
+        {
             return Some(definition.key());
         }
     }
 
-    secrets_in(state, name).first().map(ToString::to_string)
+    secrets_in(state, name)
+        .iter()
+        .find(|&id| !ignored.contains(&Change::Secret(Box::new(id.clone()))))
+        .map(ToString::to_string)
 }
 
 /// Returns a namespace's secrets and configs. Registry credentials belong to no namespace.

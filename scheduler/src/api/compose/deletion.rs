@@ -17,7 +17,7 @@ use std::time::Duration;
 use dray_model::object::key;
 use dray_proto::status::{Reason, with_message};
 use dray_proto::v1 as wire;
-use dray_scheduler_core::apply::check_namespace_has_no_data;
+use dray_scheduler_core::apply::{check_namespace_has_no_data, check_namespace_is_empty};
 use dray_scheduler_core::{Change, Op, Refusal, State};
 use plan::{DeletionPlan, Scope, Target};
 use tonic::Status;
@@ -42,8 +42,8 @@ struct Deletion {
     timeout: Option<Duration>,
     /// Why objects were not deleted. The call fails with these at its end.
     refusals: Vec<Status>,
-    /// The volumes that are gone by now, or that would be if this weren't a dry run.
-    gone_volumes: BTreeSet<Change>,
+    /// The objects that are deleted by now, or that would be if this weren't a dry run.
+    gone: BTreeSet<Change>,
     out: Sender<wire::ApplyResponse>,
 }
 
@@ -92,9 +92,8 @@ pub(super) async fn start(
     let api = api.clone();
     Ok(produce(move |out| async move {
         let refusals = Vec::new();
-        let gone_volumes = BTreeSet::new();
-        let deletion =
-            Deletion { api, project, scope, is_dry_run, timeout, refusals, gone_volumes, out };
+        let gone = BTreeSet::new();
+        let deletion = Deletion { api, project, scope, is_dry_run, timeout, refusals, gone, out };
         deletion.run(&plan).await
     }))
 }
@@ -132,41 +131,35 @@ impl Deletion {
                 let object = plan::volume_object(id);
                 self.report_terminated(&object).await?;
                 if self.timeout.is_some() {
-                    self.gone_volumes.insert(object);
+                    self.gone.insert(object);
                 }
             }
         }
 
         self.delete_obsolete_secrets(plan).await?;
         if self.scope == Scope::ProjectAndVolumes {
-            let volumes = self.delete_kept_volumes(plan, &workloads).await?;
-            self.gone_volumes.extend(volumes);
+            self.delete_kept_volumes(plan, &workloads).await?;
         }
 
         // A namespace can be deleted only once its volumes are gone.
         let namespaces = self.delete_all(&plan.namespaces).await?;
         self.report_when_gone(&namespaces).await?;
-        if !self.is_dry_run {
-            self.delete_namespace_if_empty(plan).await?;
-        }
-
-        Ok(())
+        self.delete_namespace_if_empty(plan).await
     }
 
     /// Deletes the project's volumes that no workload has, after the deletion of `workloads`.
-    /// Returns the volumes that are gone.
     async fn delete_kept_volumes(
         &mut self,
         plan: &DeletionPlan,
         workloads: &[Change],
-    ) -> Result<Vec<Change>, Status> {
-        let mut deleted = self.delete_leftovers(plan, plan::kept_volumes).await?;
+    ) -> Result<(), Status> {
+        self.delete_leftovers(plan, plan::kept_volumes).await?;
 
         // In a dry run, and without the wait, the deleted workloads still have their volumes.
         for id in &plan.separate_volumes {
             let object = plan::volume_object(id);
             let workload = Change::Workload(id.task.workload.clone());
-            if !workloads.contains(&workload) || deleted.contains(&object) {
+            if !workloads.contains(&workload) || self.gone.contains(&object) {
                 continue;
             }
 
@@ -175,11 +168,11 @@ impl Deletion {
                 self.out.report(Message::Note(note)).await?;
             } else if self.is_dry_run {
                 self.out.report(Message::Deleted(object.to_string())).await?;
-                deleted.push(object);
+                self.gone.insert(object);
             }
         }
 
-        Ok(deleted)
+        Ok(())
     }
 
     async fn delete_obsolete_secrets(&mut self, plan: &DeletionPlan) -> Result<(), Status> {
@@ -187,7 +180,7 @@ impl Deletion {
         let select = move |project: &CheckedProject, state: &State| {
             plan::obsolete_secrets(project, state, &former_users)
         };
-        self.delete_leftovers(plan, select).await.map(drop)
+        self.delete_leftovers(plan, select).await
     }
 
     /// Deletes the objects that `select` finds in the current state, as far as the plan has them.
@@ -195,7 +188,7 @@ impl Deletion {
         &mut self,
         plan: &DeletionPlan,
         select: impl FnOnce(&CheckedProject, &State) -> Vec<Change> + Send + 'static,
-    ) -> Result<Vec<Change>, Status> {
+    ) -> Result<(), Status> {
         let state = self.api.snapshot().await?;
         let project = Arc::clone(&self.project);
         let selecting = self.api.compute_on_thread(move || {
@@ -205,29 +198,36 @@ impl Deletion {
 
         let mut targets = selecting.await?;
         targets.retain(|target| plan.leftovers.contains(&target.object));
-        self.delete_all(&targets).await
+        self.delete_all(&targets).await.map(drop)
     }
 
     /// Deletes the namespace that the project has created, and doesn't wait for that.
     async fn delete_namespace_if_empty(&self, plan: &DeletionPlan) -> Result<(), Status> {
         let state = self.api.snapshot().await?;
         let generated = plan::generated_namespace(&self.project, &state);
-        let Some(object) = generated.filter(|object| plan.leftovers.contains(object)) else {
-            return Ok(());
-        };
+        let is_due =
+            |object: &Change| plan.leftovers.contains(object) && !self.gone.contains(object);
+        let Some(object) = generated.filter(is_due) else { return Ok(()) };
 
         if check_may_delete(&self.api, &object).is_err() {
             let note = format!("{object} is kept because you may not delete it");
             return self.out.report(Message::Note(note)).await;
         }
 
-        let op = Op::DeleteEmptyNamespace { name: self.project.converted.name.clone() };
-        let options = WriteOptions::without_request_id(self.is_dry_run);
-        let message = match self.api.write_authorized(&state, op, options, None).await? {
-            Ok((after, _)) if after.etag(&object).is_some() => {
-                Message::Deleting(object.to_string())
-            }
-            Ok(_) => Message::Deleted(object.to_string()),
+        let name = &self.project.converted.name;
+        let is_gone = if self.is_dry_run {
+            // The namespace still has the objects that would be gone, so a rehearsal is no use.
+            check_namespace_is_empty(&state, name, &self.gone).map(|()| true)
+        } else {
+            let op = Op::DeleteEmptyNamespace { name: name.clone() };
+            let options = WriteOptions::without_request_id(self.is_dry_run);
+            let written = self.api.write_authorized(&state, op, options, None).await?;
+            written.map(|(after, _)| after.etag(&object).is_none())
+        };
+
+        let message = match is_gone {
+            Ok(true) => Message::Deleted(object.to_string()),
+            Ok(false) => Message::Deleting(object.to_string()),
             Err(Refusal::NamespaceNotEmpty { content, .. }) => {
                 Message::Note(format!("{object} is kept because it still has {content}"))
             }
@@ -251,6 +251,7 @@ impl Deletion {
             if self.is_dry_run || !has_tasks {
                 self.out.report(Message::Deleted(object.to_string())).await?;
             }
+            self.gone.insert(object.clone());
             deleted.push(object.clone());
         }
 
@@ -298,7 +299,7 @@ impl Deletion {
         let written = match self.api.write_authorized(&state, op, options, None).await? {
             // In a dry run the namespace still has the volumes that would be gone.
             Err(Refusal::NamespaceHasData { name, .. }) if self.is_dry_run => {
-                check_namespace_has_no_data(&state, &name, &self.gone_volumes)
+                check_namespace_has_no_data(&state, &name, &self.gone)
             }
             written => written.map(drop),
         };
