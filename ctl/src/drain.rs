@@ -425,10 +425,14 @@ impl<'a> Departures<'a> {
         let mut lost = Vec::new();
         for task in &plan.migrating {
             let is_blocked = end.blocked.iter().any(|blocked| blocked.task == *task);
-            let has_only_volumes = plan.fallbacks.iter().any(|fallback| {
-                fallback.task == *task && fallback.method() == DrainMethod::MoveVolumes
+            let has_nothing_to_lose = plan.fallbacks.iter().any(|fallback| {
+                fallback.task == *task
+                    && matches!(fallback.method(), DrainMethod::MoveVolumes | DrainMethod::Finish)
             });
-            if end.is_node_lost && !is_blocked && !has_only_volumes && !self.migrated.contains(task)
+            if end.is_node_lost
+                && !is_blocked
+                && !has_nothing_to_lose
+                && !self.migrated.contains(task)
             {
                 lost.push(task.clone());
             }

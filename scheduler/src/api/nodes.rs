@@ -216,6 +216,7 @@ fn render_fallback(
         DrainMethod::Restart | DrainMethod::Stop => wire::DrainMethod::Restart,
         DrainMethod::Late => wire::DrainMethod::Late,
         DrainMethod::MoveVolumes => wire::DrainMethod::MoveVolumes,
+        DrainMethod::Finish => wire::DrainMethod::Finish,
     };
     wire::DrainFallback { task: task.into(), method: method.into(), reason }
 }

@@ -194,7 +194,7 @@ mod tests {
 
     use super::*;
     use crate::command::{ImportedImage, Op};
-    use crate::place::{ClusterSnapshot, plan_drain};
+    use crate::place::{ClusterSnapshot, DrainMethod, plan_drain};
     use crate::testing::{cluster, node_info, run, workload_spec};
 
     /// Returns a cluster whose only task has finished, except that its sidecars are stopping.
@@ -249,6 +249,7 @@ mod tests {
 
         let plan = plan_drain(ClusterSnapshot::new(&state), &node);
         assert!(plan.blocked.is_empty() && plan.leaving.contains(&id));
+        assert_eq!(plan.fallbacks[&id].0, DrainMethod::Finish);
 
         assert!(run(&mut state, Op::StopTask { task: id }).is_err());
     }

@@ -59,6 +59,8 @@ pub enum DrainMethod {
     Late,
     /// The task doesn't run on the node, so only its volumes leave.
     MoveVolumes,
+    /// The task has exited, and the drain only waits until its sidecars have stopped.
+    Finish,
 }
 
 /// How a task can leave its node now.
@@ -117,6 +119,12 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
         let task = slot.task.id.clone();
         if idle_departure(&snapshot, slot.task).is_some() {
             plan.add_fallback(task, DrainMethod::Restart, "the task isn't running");
+            continue;
+        }
+
+        if state.is_finishing(slot.task) {
+            let reason = "the task has exited, and its sidecars are stopping";
+            plan.add_fallback(task, DrainMethod::Finish, reason);
             continue;
         }
 
