@@ -10,6 +10,7 @@ use dray_runtime::Container;
 use parking_lot::Mutex;
 use tonic::Status;
 
+use crate::machine::blocking;
 use crate::rpc;
 use crate::serve::AgentService;
 use crate::serve::selected::SelectedContainer;
@@ -17,27 +18,46 @@ use crate::serve::selected::SelectedContainer;
 /// A client retries within seconds, and each signal takes a Raft write for its audit event first.
 const REQUESTS_KEPT: usize = 1024;
 
+/// Whether a request's signal has been sent. Each attempt holds the lock until it knows.
+type IsSent = Arc<tokio::sync::Mutex<bool>>;
+
 /// The latest signal requests, oldest first, so that a retry sends no second signal.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SentSignals(Arc<Mutex<VecDeque<SignalRequest>>>);
+pub(crate) struct SentSignals(Arc<Mutex<VecDeque<(SignalRequest, IsSent)>>>);
 
 impl SentSignals {
-    /// Remembers a request. Returns whether it is new.
-    fn insert(&self, request: &SignalRequest) -> bool {
-        let mut sent = self.0.lock();
-        if sent.contains(request) {
-            return false;
+    /// Waits for the request's earlier attempts, and runs `send` unless one of them has succeeded.
+    async fn send_once(
+        &self,
+        request: &SignalRequest,
+        send: impl FnOnce() -> Result<(), Status> + Send + 'static,
+    ) -> Result<(), Status> {
+        let mut is_sent = self.remember(request).lock_owned().await;
+        if *is_sent {
+            return Ok(());
         }
 
-        if sent.len() == REQUESTS_KEPT {
-            sent.pop_front();
-        }
-        sent.push_back(request.clone());
-        true
+        // The thread takes over the lock, because it goes on if the RPC is canceled.
+        let sending = blocking(move || {
+            let result = send();
+            *is_sent = result.is_ok();
+            Ok(result)
+        });
+        sending.await.map_err(rpc::internal)?
     }
 
-    fn remove(&self, request: &SignalRequest) {
-        self.0.lock().retain(|other| other != request);
+    fn remember(&self, request: &SignalRequest) -> IsSent {
+        let mut requests = self.0.lock();
+        if let Some((_, is_sent)) = requests.iter().find(|(other, _)| other == request) {
+            return Arc::clone(is_sent);
+        }
+
+        if requests.len() == REQUESTS_KEPT {
+            requests.pop_front();
+        }
+        let is_sent = IsSent::default();
+        requests.push_back((request.clone(), Arc::clone(&is_sent)));
+        is_sent
     }
 }
 
@@ -56,30 +76,13 @@ pub(super) async fn signal(
     }
 
     // A retry must succeed even if its first attempt has ended the container, so an error in
-    // `container` counts only for a new request.
-    let is_new = agent.sent_signals.insert(request);
-    if !is_new {
-        return Ok(SignalResponse {});
-    }
-
-    // If the RPC were canceled now, a retry would succeed without sending the signal. So there must
-    // be no `await` before `send` has handed the signal to a thread, which can't be canceled.
-    if let Err(status) = send(agent, container, number).await {
-        // Let a retry try again.
-        agent.sent_signals.remove(request);
-        return Err(status);
-    }
+    // `container` counts only if the signal has yet to be sent.
+    agent.sent_signals.send_once(request, move || send(&container?, number)).await?;
     Ok(SignalResponse {})
 }
 
-async fn send(
-    agent: &AgentService,
-    container: Result<Container, Status>,
-    number: i32,
-) -> Result<(), Status> {
-    let container = container?;
-    let sent = agent.machine.blocking(move |_| Ok(container.signal(number)?)).await;
-    let state = sent.map_err(rpc::internal)?;
+fn send(container: &Container, number: i32) -> Result<(), Status> {
+    let state = container.signal(number).map_err(anyhow::Error::from).map_err(rpc::internal)?;
 
     // The scheduler has checked that nothing freezes the task, but that may have changed since.
     if state.paused {
@@ -89,4 +92,35 @@ async fn send(
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::mpsc;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn retry_succeeds_only_if_an_attempt_has() {
+        for first_result in [Ok(()), Err(Status::internal("the first attempt failed"))] {
+            let is_sent = first_result.is_ok();
+            let signals = SentSignals::default();
+            let request = SignalRequest::default();
+            let (finish, result) = mpsc::channel::<Result<(), Status>>();
+
+            // The first call is canceled while its thread is still sending.
+            let first = signals.send_once(&request, move || result.recv().unwrap());
+            assert!(first.now_or_never().is_none());
+
+            let fail = || Err(Status::internal("the retry failed"));
+            let mut retry = pin!(signals.send_once(&request, fail));
+            assert!(retry.as_mut().now_or_never().is_none());
+
+            finish.send(first_result).unwrap();
+            assert_eq!(retry.await.is_ok(), is_sent);
+        }
+    }
 }
