@@ -190,6 +190,11 @@ async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
         size_bytes: 1,
         charge: None,
     });
+    propose(lab, leader, op).await;
+}
+
+/// Proposes a command as a scheduler would, without the checks of the API.
+pub(crate) async fn propose(lab: &TestCluster, leader: u64, op: Op) {
     let command = encode_command(&Command::new(0, op)).unwrap().into();
 
     let mut raft = RaftServiceClient::new(lab.channel_as("dray://scheduler/1", leader));

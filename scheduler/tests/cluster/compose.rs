@@ -1,16 +1,22 @@
-//! Tests of `ApplyCompose` and `DeleteCompose`. The cluster has no nodes, so no task starts.
+//! Tests of `ApplyCompose` and `DeleteCompose`. No task starts in these clusters.
 
 use dray_client::Channel;
+use dray_model::ids::Epoch;
+use dray_model::{VolumeDir, VolumeId};
 use dray_proto::status::{Reason, violations};
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
+use dray_scheduler_core::Op;
+use dray_scheduler_core::command::ImportedVolume;
 use futures::TryStreamExt;
 use tonic::{Code, Status};
 use wire::apply_response::Message;
 use wire::compose_service_client::ComposeServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
+use crate::agent::propose;
 use crate::api::reason;
+use crate::calls::live_node;
 use crate::lab::{TestCluster, get, workload, workload_names};
 
 /// Builds a request with the service `db`, and `other` on line 4.
@@ -212,4 +218,39 @@ async fn dry_run_of_a_deletion_lists_the_generated_namespace() {
     let wanted = objects.map(|object| Message::Deleted(object.into()));
     assert_eq!(delete(&admin, dry_run).await.unwrap(), wanted);
     get::<wire::Namespace>(admin, "shop").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn volumes_are_deleted_before_a_namespace_document() {
+    let (lab, admin) = TestCluster::start_single().await;
+    let text = "{name: shop, services: {db: {image: i, deploy: {replicas: 0}}}}";
+    let files = vec![wire::ComposeFile { text: text.into(), ..Default::default() }];
+    deploy(&admin, wire::ApplyComposeRequest { files: files.clone(), ..Default::default() }).await;
+
+    // A volume that is imported for a service joins the project, and outlives its workload.
+    live_node(&lab, "node-1").await;
+    let id: VolumeId = "db-0.shop/rows".parse().unwrap();
+    let dir = VolumeDir::new(&id, 0, Epoch(0));
+    let volumes = vec![ImportedVolume { id, dir, size_bytes: 32 << 20 }];
+    let import = Op::ImportVolume { node: "node-1".parse().unwrap(), volumes };
+    propose(&lab, lab.leader().await, import).await;
+    let project = wire::DeleteComposeRequest { files, ..Default::default() };
+    delete(&admin, project.clone()).await.unwrap();
+
+    let namespace = wire::Namespace {
+        metadata: Some(wire::Metadata { name: "shop".into(), ..Default::default() }),
+        spec: Some(wire::NamespaceSpec::default()),
+        status: None,
+    };
+    let object = Some(wire::document::Object::Namespace(namespace));
+    let documents = vec![wire::Document { object }];
+    let with_volumes = wire::DeleteComposeRequest { documents, volumes: true, ..project };
+
+    let objects = ["volume/db-0.shop/rows", "namespace/shop"];
+    let wanted = objects.map(|object| Message::Deleted(object.into()));
+    for validate_only in [true, false] {
+        let request = wire::DeleteComposeRequest { validate_only, ..with_volumes.clone() };
+        assert_eq!(delete(&admin, request).await.unwrap(), wanted);
+    }
+    assert_eq!(reason(get::<wire::Namespace>(admin, "shop").await), Reason::NotFound);
 }
