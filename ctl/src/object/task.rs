@@ -50,7 +50,7 @@ impl ApiObject for wire::Task {
             self.revision.to_string(),
             self.epoch.to_string(),
             image::name(&self.image).into(),
-            self.remark(now_ms),
+            detailed_remark(self, now_ms),
         ];
         (narrow, wide)
     }
@@ -86,7 +86,7 @@ impl ApiObject for wire::Task {
             ("Labels", pairs(&self.metadata().labels)),
             ("Image", self.image.clone()),
             ("Status", status(self)),
-            ("Message", self.remark(now_ms)),
+            ("Message", detailed_remark(self, now_ms)),
             ("Since", timestamp_with_age(self.since.ms(), now_ms)),
             ("Desired state", title(enum_name::of(self.desired()))),
             ("Node", if self.node.is_empty() { "<none>".into() } else { self.node.clone() }),
@@ -138,6 +138,18 @@ impl ApiObject for wire::Task {
 
     fn texts_mut(&mut self) -> Vec<&mut String> {
         vec![&mut self.message]
+    }
+}
+
+/// Returns a task's remark, or else why it may not migrate. The default table omits that reason,
+/// because it is usually the user's own choice, such as `mode: never`.
+fn detailed_remark(task: &wire::Task, now_ms: u64) -> String {
+    let remark = task.remark(now_ms);
+    match task.condition(MIGRATABLE) {
+        Some(condition) if remark.is_empty() && condition.reason == "NotAllowed" => {
+            condition.message.clone()
+        }
+        Some(_) | None => remark,
     }
 }
 
@@ -279,4 +291,28 @@ pub(crate) fn is_running(task: &wire::Task) -> bool {
         && !task.paused
         && !task.node_silent
         && task.transfer_phase() != TransferPhase::Frozen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wide_table_says_why_a_task_may_not_migrate() {
+        let condition = wire::Condition {
+            r#type: MIGRATABLE.into(),
+            reason: "NotAllowed".into(),
+            message: "its mode is never".into(),
+            ..Default::default()
+        };
+        let task = wire::Task {
+            phase: TaskPhase::Running.into(),
+            conditions: vec![condition],
+            ..Default::default()
+        };
+
+        let (_, wide) = task.cells(0);
+        assert_eq!(wide.last().unwrap(), "its mode is never");
+        assert_eq!(task.remark(0), "");
+    }
 }
