@@ -81,10 +81,14 @@ demo-files: packages
 	$(MAKE) --jobs=1 images console
 	$(MAKE) --assume-old=setup caddy || echo "the demo will pull Caddy's official image"
 
-dist: setup console ## Debian packages and a tarball in target/dist, checked with lintian (PROFILE=dev for a quick build)
+dist: setup console ## a release in target/dist: packages, tarballs, notices and an apt repository (DRAY_SIGNING_KEY=FINGERPRINT signs it, PROFILE=dev for a quick build)
 	command -v cargo-deb >/dev/null || cargo install --locked --root $(TOOLS) cargo-deb
-	deploy/host/install-tools.sh lintian dpkg-shlibdeps:dpkg-dev
+	deploy/host/install-tools.sh lintian dpkg-shlibdeps:dpkg-dev apt-ftparchive:apt-utils gpg gpg-agent python3
 	deploy/dist.sh $(PROFILE)
+
+.PHONY: test-dist
+test-dist: dist ## install and upgrade from the apt repository, in a throwaway root and with a throwaway key
+	tests/dist.sh
 
 sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for others)
 	cargo build --locked --release -p dray-sim
@@ -116,7 +120,7 @@ test-unit: ## the tests of the decisions, the API's types and the libraries, and
 test-all: export DRAY_FULL_TESTS := 1
 test-all: export PROPTEST_CASES := 256
 test-all: SLOW := 1
-test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
+test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-dist test-vm ## everything, also what takes hours
 
 test-criu: test ## the end-to-end tests again, with CRIU for each `clusterctl migrate` that names no engine
 	DRAY_TEST_ENGINE=criu cargo test --locked -p dray-e2e --test e2e -- --skip pre_restore::

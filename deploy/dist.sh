@@ -46,7 +46,7 @@ stage_dray() {
 
 # Takes the tested build of CRIU, or else another that works, with the libraries that it loads.
 stage_criu() {
-    local to=$stage/dray-criu origin from file deb
+    local to=$stage/dray-criu origin from file
     for origin in tested "${criu_suites[@]}" ''; do
         [[ -n $origin ]] || { echo "no Debian release has a CRIU that works here" >&2 && return 1; }
         prepare_criu "$origin" && break
@@ -59,10 +59,7 @@ stage_criu() {
         sh "$from/list" | grep -o "$from/[^ ]*"); do
         install -D "$file" "$to/lib/dray/criu/${file#"$from"/}"
     done
-    for deb in "$work/apt-$origin"/archives/*.deb; do
-        dpkg-deb --show --showformat '${Package} ${Version}, from the source package ${source:Package} of Debian\n' "$deb"
-        dpkg-deb --fsys-tarfile "$deb" | { tar -xO --wildcards './usr/share/doc/*/copyright' 2>/dev/null || true; }
-    done | gzip -9n | put "$to/share/doc/dray-criu/third-party.gz"
+    mv "$work/apt-$origin/archives" "$work/criu-debs"
 }
 
 put() { install -D -m 644 /dev/stdin "$1"; }
@@ -74,7 +71,11 @@ rm -rf "$dist"
 stage_clusterctl
 stage_dray
 stage_criu
+deploy/third-party.py "$work/criu-debs" "$work/third-party"
+put "$dist/dray-$version.cdx.json" <"$work/third-party/bom.json"
+cat "$work"/third-party/*.txt | put "$dist/third-party.txt"
 for package in clusterctl dray dray-criu; do
+    gzip -9n <"$work/third-party/$package.txt" | put "$stage/$package/share/doc/$package/third-party.gz"
     overrides=deploy/debian/$package/lintian-overrides
     [[ ! -e $overrides ]] || put "$stage/$package/share/lintian/overrides/$package" <"$overrides"
     gzip -9n <<END | put "$stage/$package/share/doc/$package/changelog.gz"
@@ -91,6 +92,10 @@ END
     esac
     cargo deb --quiet --locked --no-build --no-strip "${selection[@]}" --output "$dist/" >/dev/null
 done
+# For the tarballs. cargo-deb has written the packages' own.
+for package in clusterctl dray; do put "$stage/$package/share/doc/$package/copyright" <LICENSE; done
+tar -czf "$dist/clusterctl-$version-linux-$(uname -m).tar.gz" --owner 0 --group 0 --exclude lintian \
+    -C "$stage/clusterctl" bin share
 tar -czf "$dist/dray-$version-linux-$(uname -m).tar.gz" --owner 0 --group 0 --exclude lintian \
     -C "$stage/clusterctl" bin share -C "$stage/dray" bin lib share -C "$stage/dray-criu" lib share
 # cargo-deb's patterns must have put every file where it belongs.
@@ -101,4 +106,6 @@ for package in clusterctl dray dray-criu; do
 done
 probe_criu "$work/dray-criu/usr/lib/dray/criu/criu"
 lintian --allow-root --fail-on error,warning "$dist"/*.deb
-ls -1sh "$dist"/*.*
+rm -r "$stage"
+deploy/repository.sh "$dist"
+ls -1sh "$dist"
