@@ -171,11 +171,17 @@ check: lint lint-docs $(DENY) ## both lints, the licences and sources of depende
 		|| { echo 'install actionlint or micromamba, and try again' >&2; exit 1; }
 	actionlint .github/workflows/*.yml
 
+# Not part of `make check`, because it needs GitHub, and its result changes without a commit.
+.PHONY: advisories
+advisories: $(DENY) ## check the crates against RustSec's advisories (OFFLINE=1 uses the copy in ~/.cargo/advisory-dbs)
+	$(DENY) --locked check $(if $(OFFLINE),--disable-fetch) advisories
+
 check-macos: ## check that clusterctl compiles for macOS; links and runs nothing
 	tests/check-macos.sh
 
 $(TOOLS)/bin/cargo-deny:
-	cargo install --locked --root $(TOOLS) cargo-deny
+	{ micromamba create --quiet --yes --prefix $(TOOLS)/cargo-deny --channel conda-forge cargo-deny && mkdir -p $(@D) && ln -sf ../cargo-deny/bin/cargo-deny $@; } \
+		|| cargo install --locked --root $(TOOLS) cargo-deny
 
 bench: images caddy ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
 	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client perf:linux-perf
