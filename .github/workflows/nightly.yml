@@ -1,4 +1,4 @@
-# `make test-all` and `make check-macos`, in parts, because GitHub ends a job after six hours.
+# `make test-all`, `make check-macos` and `make advisories`, in parts, because GitHub ends a job after six hours.
 name: Nightly
 
 on:
@@ -24,6 +24,7 @@ jobs:
           - test-criu SLOW=1 # includes `make test`
           - test-api
           - test-upgrade
+          - test-dist
           - programs
           - sim
           - soak
@@ -33,6 +34,7 @@ jobs:
           - test-vm TIER=cluster
           - test-vm TIER=reboot
           - check-macos
+          - advisories
     steps:
       - uses: actions/checkout@v6
         with:
