@@ -38,6 +38,7 @@ mod engine;
 mod entries;
 mod file_checksums;
 mod frames;
+mod in_flight;
 pub mod maps;
 mod memfds;
 mod mmap_log;

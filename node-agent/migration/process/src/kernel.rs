@@ -6,6 +6,7 @@
 mod aio;
 mod files;
 mod memory;
+mod reads;
 mod semaphores;
 mod structs;
 
@@ -20,6 +21,7 @@ use memory::Address;
 pub(crate) use memory::programs;
 pub use memory::read_kernel;
 use procfs::process::Process;
+pub use reads::{ReadCall, read_calls};
 use rustix::fs::makedev;
 pub use semaphores::{SemaphoreAdjustment, UndoList};
 pub use structs::KernelStruct;

@@ -8,10 +8,10 @@
 //! can detect the pin.)
 //!
 //! Each scan of such a process therefore rechecks the pages that earlier scans found dirty, up to
-//! and including the first scan that starts [`DIRECT_READ_MAX`] later, when the read must have
-//! completed. The scan of the frozen process rechecks them too, because freezing waits for
-//! in-flight reads. The very first scan finds all pages dirty, so it is followed by a wait for
-//! in-flight reads instead.
+//! and including the first scan after the kernel has shown that the reads of that time have
+//! completed ([`super::in_flight`]). The scan of the frozen process rechecks the rest, because
+//! freezing waits for in-flight reads. The very first scan finds all pages dirty, so it is followed
+//! by a wait for in-flight reads.
 //!
 //! Most rechecked pages are unchanged, so they are compared with checksums of what was sent
 //! ([`super::page_checksums`]).
@@ -25,14 +25,18 @@ use dray_linux::process::descriptors;
 use dray_process::kernel::KernelThread;
 use dray_process::ranges::Ranges;
 
+use super::in_flight::{InFlight, is_direct};
 use super::read::is_process_gone;
 
-/// The longest that a direct I/O read is expected to take. Far longer than a working disk takes,
-/// but a migration may wait this long.
-pub(super) const DIRECT_READ_MAX: Duration = Duration::from_secs(2);
+/// Pages are rechecked for this long even if no read is seen in flight. It is a margin for the read
+/// of a thread whose descriptor another thread has closed and reused.
+const RECHECK_PERIOD_MIN: Duration = Duration::from_secs(2);
+
+/// The pause between searches for the reads that the first scan has met.
+const READS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The results of dirty-page scans within this time window are merged into one batch, because there
-/// may be a hundred scans per [`DIRECT_READ_MAX`].
+/// may be a hundred scans per [`RECHECK_PERIOD_MIN`].
 const MERGE_WINDOW: Duration = Duration::from_millis(250);
 
 /// The dirty pages found by the scans within one [`MERGE_WINDOW`].
@@ -43,60 +47,105 @@ struct DirtyBatch {
     first: Instant,
     last: Instant,
     pages: Ranges,
+    /// The reads that may still write to `pages`.
+    reads: InFlight,
 }
 
 /// The pages that recent scans found dirty, which a direct I/O read may still write to.
 #[derive(Debug, Default)]
 pub(super) struct RecentlyDirty {
     batches: VecDeque<DirtyBatch>,
+    /// The processes of the last scan.
+    pids: Vec<i32>,
 }
 
 impl RecentlyDirty {
     /// Returns the pages that a dirty-page scan starting at `now` must recheck, because a direct
-    /// I/O read may have written to them by DMA. Forgets pages that were found dirty too long ago
-    /// for that.
+    /// I/O read may have written to them by DMA. Forgets the pages whose reads have completed.
     pub(super) fn pages_to_recheck(&mut self, now: Instant) -> Ranges {
         let again = self.batches.iter().fold(Ranges::new(), |all, found| all.union(&found.pages));
-        while self
-            .batches
-            .pop_front_if(|found| now.duration_since(found.last) >= DIRECT_READ_MAX)
-            .is_some()
-        {}
+        self.batches.retain(|found| {
+            !found.reads.is_complete() || now.duration_since(found.last) < RECHECK_PERIOD_MIN
+        });
+        self.merge_old_batches(now);
         again
+    }
+
+    /// Merges the batches that only wait for the same reads. An AIO context that is never idle
+    /// would otherwise make each scan slower than the one before.
+    fn merge_old_batches(&mut self, now: Instant) {
+        while let [oldest, next, ..] = self.batches.make_contiguous()
+            && oldest.reads == next.reads
+            && now.duration_since(next.last) >= RECHECK_PERIOD_MIN
+        {
+            next.pages = next.pages.union(&oldest.pages);
+            self.batches.pop_front();
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
 
-    /// Records the dirty pages found by a scan that ended at `now`.
-    pub(super) fn record(&mut self, now: Instant, written: Ranges) {
+    /// Takes note of a scan of these running processes, which has found `written` dirty. Call this
+    /// after the scan: a read that was in flight during it has then either completed, or is found.
+    pub(super) fn note_scan(&mut self, pids: &[i32], written: &Ranges) {
+        let is_reader = pids.iter().any(|pid| may_have_pinned_pages(*pid));
+        if !is_reader && self.is_empty() {
+            return;
+        }
+
+        self.pids = pids.to_vec();
+        let reads = InFlight::find(pids);
+        self.narrow(&reads);
+        if is_reader {
+            self.record(Instant::now(), written.clone(), reads);
+        }
+    }
+
+    fn narrow(&mut self, later: &InFlight) {
+        for batch in &mut self.batches {
+            batch.reads.narrow(later);
+        }
+    }
+
+    /// Records the dirty pages found by a scan that ended at `now`, and the reads in flight then.
+    fn record(&mut self, now: Instant, pages: Ranges, reads: InFlight) {
         match self.batches.back_mut() {
             Some(found) if now.duration_since(found.first) < MERGE_WINDOW => {
-                found.pages = found.pages.union(&written);
+                found.pages = found.pages.union(&pages);
                 found.last = now;
+                // These include the earlier reads that haven't completed.
+                found.reads = reads;
             }
-            _ => self.batches.push_back(DirtyBatch { first: now, last: now, pages: written }),
+            _ => self.batches.push_back(DirtyBatch { first: now, last: now, pages, reads }),
         }
     }
 }
 
-/// Lets the reads end that the first scan has met. Otherwise the next scans would recheck all
-/// memory.
+/// Lets the reads end that the first scan has met. The next scans recheck all memory of a process
+/// whose reads take longer.
 pub(super) fn wait_for_reads<'a>(processes: impl Iterator<Item = &'a mut RecentlyDirty>) {
-    let readers: Vec<_> = processes.filter(|recent| !recent.is_empty()).collect();
-    if !readers.is_empty() {
-        std::thread::sleep(DIRECT_READ_MAX);
+    let mut readers: Vec<_> = processes.filter(|recent| !recent.is_empty()).collect();
+    let deadline = Instant::now() + RECHECK_PERIOD_MIN;
+    while !readers.is_empty() && Instant::now() < deadline {
+        std::thread::sleep(READS_POLL_INTERVAL);
+        for recent in &mut readers {
+            if recent.batches.iter().any(|batch| !batch.reads.is_complete()) {
+                let reads = InFlight::find(&recent.pids);
+                recent.narrow(&reads);
+            }
+        }
     }
 
     for recent in readers {
-        recent.batches.clear();
+        recent.batches.retain(|batch| !batch.reads.is_complete());
     }
 }
 
 /// Whether a page that was pinned before this call may still be written. Returns false if the
 /// process is exiting.
-pub(super) fn may_have_pinned_pages(pid: i32) -> bool {
+fn may_have_pinned_pages(pid: i32) -> bool {
     let ask_kernel = || {
         let thread = KernelThread::get(pid)?;
         Ok(thread.uses_aio()? || memory_stays_borrowed(thread)?)
@@ -125,14 +174,6 @@ fn has_direct_file(pid: i32) -> bool {
     })
 }
 
-/// Whether the fdinfo text shows a file opened for reading with `O_DIRECT` (proc_pid_fdinfo(5)).
-/// Write-only files don't change memory.
-fn is_direct(info: &str) -> bool {
-    let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
-    let flags = flags.and_then(|flags| i32::from_str_radix(flags.trim(), 8).ok()).unwrap_or(0);
-    flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Read as _;
@@ -140,7 +181,12 @@ mod tests {
 
     use dray_process::ranges::Span;
 
+    use super::super::in_flight::Writer;
     use super::*;
+
+    fn aio(contexts: &[u64]) -> InFlight {
+        InFlight::Writers(contexts.iter().copied().map(Writer::Aio).collect())
+    }
 
     fn page(number: u64) -> Ranges {
         Ranges::from_iter([Span { start: number << 12, end: (number + 1) << 12 }])
@@ -153,7 +199,7 @@ mod tests {
         assert_eq!(recent.pages_to_recheck(started), Ranges::new());
 
         let mut found =
-            |at, number| recent.record(started + Duration::from_millis(at), page(number));
+            |at, number| recent.record(started + Duration::from_millis(at), page(number), aio(&[]));
         found(0, 1);
         found(1500, 2);
 
@@ -168,6 +214,37 @@ mod tests {
         assert_eq!(again(2200), page(2));
         assert_eq!(again(9000), page(2));
         assert_eq!(again(9001), Ranges::new());
+    }
+
+    #[test]
+    fn slow_read_keeps_its_pages_rechecked() {
+        for first in [aio(&[1]), InFlight::Unknown] {
+            let mut recent = RecentlyDirty::default();
+            let started = Instant::now();
+            let much_later = started + 100 * RECHECK_PERIOD_MIN;
+            recent.record(started, page(1), first);
+
+            for seen in [InFlight::Unknown, aio(&[1]), InFlight::Unknown, aio(&[1, 2]), aio(&[2])] {
+                recent.narrow(&seen);
+                assert_eq!(recent.pages_to_recheck(much_later), page(1), "{seen:?}");
+            }
+            assert_eq!(recent.pages_to_recheck(much_later), Ranges::new());
+        }
+    }
+
+    #[test]
+    fn batches_that_wait_for_the_same_reads_are_merged() {
+        let mut recent = RecentlyDirty::default();
+        let started = Instant::now();
+        recent.record(started, page(1), aio(&[1]));
+        recent.record(started + MERGE_WINDOW, page(2), aio(&[1]));
+        recent.record(started + 2 * MERGE_WINDOW, page(3), aio(&[1, 2]));
+
+        let much_later = started + 100 * RECHECK_PERIOD_MIN;
+        let all = page(1).union(&page(2)).union(&page(3));
+        assert_eq!(recent.pages_to_recheck(much_later), all);
+        assert_eq!(recent.batches.len(), 2);
+        assert_eq!(recent.pages_to_recheck(much_later), all);
     }
 
     #[test]

@@ -32,7 +32,7 @@ use rustix::fs::{
 };
 use rustix::io::ioctl_fionread;
 
-use super::direct::{RecentlyDirty, may_have_pinned_pages};
+use super::direct::RecentlyDirty;
 use super::mmap_log::MmapLog;
 use super::writes::WriteTracker;
 
@@ -150,9 +150,8 @@ impl SharedWriteTracker {
     }
 
     fn note_direct_reads(&mut self, written: &Ranges) {
-        if self.mappings.iter().any(|(pid, _)| may_have_pinned_pages(*pid)) {
-            self.recent.record(Instant::now(), written.clone());
-        }
+        let pids: Vec<i32> = self.mappings.iter().map(|(pid, _)| *pid).collect();
+        self.recent.note_scan(&pids, written);
     }
 }
 

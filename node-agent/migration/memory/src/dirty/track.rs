@@ -12,7 +12,7 @@ use dray_process::freezer::Freezer;
 use dray_process::ranges::Ranges;
 use dray_process::threads::map_in_parallel;
 
-use super::direct::{may_have_pinned_pages, wait_for_reads};
+use super::direct::wait_for_reads;
 use super::maps::is_shared_memory;
 use super::memfds::Memfds;
 use super::process::{ProcessIdentity, sharing_address_space};
@@ -259,10 +259,9 @@ impl DirtyPageTracker {
         tracked.pending_dirty = written.clone();
 
         // A direct read may still be writing to the pages that were just found dirty, so record
-        // them for the next scans to recheck. Looking for such reads only after the scan is safe:
-        // one that was in flight during the scan has either completed or is still detectable.
-        if !frozen && may_have_pinned_pages(pid) {
-            tracked.recent.record(Instant::now(), found.written);
+        // them for the next scans to recheck.
+        if !frozen {
+            tracked.recent.note_scan(&[pid], &found.written);
         }
 
         let process = identity.process;

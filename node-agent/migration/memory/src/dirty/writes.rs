@@ -9,7 +9,7 @@ use dray_process::ranges::{Ranges, Span};
 use dray_process::sys::protect;
 
 use super::DirtyTracking;
-use super::direct::{may_have_pinned_pages, wait_for_reads};
+use super::direct::wait_for_reads;
 use super::pagemap::{Pagemap, ScannedPages};
 use super::process::ProcessIdentity;
 use super::tracked::TrackedProcess;
@@ -49,9 +49,7 @@ impl WriteTracker {
             DirtyTracking::SoftDirty => self.tracked.scan_soft_dirty(self.pid, mappings, false)?,
             DirtyTracking::None => return Err(io::ErrorKind::Unsupported.into()),
         };
-        if may_have_pinned_pages(self.pid) {
-            self.tracked.recent.record(Instant::now(), found.written.clone());
-        }
+        self.tracked.recent.note_scan(&[self.pid], &found.written);
 
         found.written = found.written.union(&again);
         Ok(found)

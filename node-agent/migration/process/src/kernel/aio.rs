@@ -52,6 +52,27 @@ impl KernelThread {
         Ok(!self.aio_contexts()?.is_empty())
     }
 
+    /// Returns the addresses of those AIO contexts of a running process that may have a request in
+    /// flight.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, a struct can't be read, or the process has too many AIO
+    /// contexts.
+    pub fn busy_aio_contexts(self) -> io::Result<Vec<u64>> {
+        let mut busy = Vec::new();
+        for context in self.aio_contexts()? {
+            // The per-CPU counts are read one by one, so a request that starts and completes
+            // meanwhile can cancel out an older one. Its completion moves the ring's tail.
+            let tail = context.member("kioctx", "tail")?;
+            let tail_before = tail.read_u32()?;
+            if has_requests(context)? || tail.read_u32()? != tail_before {
+                busy.push(context.0);
+            }
+        }
+
+        Ok(busy)
+    }
+
     /// Returns the addresses of the process's `struct kioctx`s. A process that is exiting or has
     /// never used AIO has none.
     fn aio_contexts(self) -> io::Result<Vec<Address>> {
