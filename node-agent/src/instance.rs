@@ -36,6 +36,6 @@ pub(crate) use trees::{archive_of, disk_bytes, trees, upper_dir, writable_dir, w
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
     LocalVolume, VolumeContents, attach_volume, close_volumes, close_volumes_except,
-    complete_imports, discard, grow_mounted_volumes, local_volume, may_warm_up, notices_opens,
-    open_volumes, stored_volumes, sweep_imports, thaw_all, volume_dir, volumes,
+    complete_imports, discard, grow_mounted_volumes, local_volume, lost_writes, may_warm_up,
+    notices_opens, open_volumes, stored_volumes, sweep_imports, thaw_all, volume_dir, volumes,
 };

@@ -290,9 +290,6 @@ impl LayerDisk {
     fn mount(&self, device: &LoopDevice, flag: &str) -> Result<(), MountError> {
         let options = [
             (flag, None),
-            // A write that is lost on a full disk must not go unnoticed.
-            ("errors", Some("remount-ro")),
-            ("data_err", Some("abort")),
             // These three keep ext4 at the start of a large, sparse image.
             ("noinit_itable", None),
             ("no_prefetch_block_bitmaps", None),
@@ -316,7 +313,18 @@ impl LayerDisk {
     }
 }
 
-/// Whether the ext4 at a mount point has had an error, after which it takes no writes.
+/// Whether the ext4 at a mount point has lost a write since it was mounted, after which it takes no
+/// more.
+///
+/// # Errors
+/// As for [`has_errors`].
+pub fn has_lost_writes(mount_point: &Path) -> Result<bool, MountError> {
+    // The error count is stored in the superblock, so it includes the errors of earlier mounts.
+    // Only an ext4 that has given up fails to sync a directory.
+    Ok(has_errors(mount_point)? && open_volume(mount_point)?.0.sync_all().is_err())
+}
+
+/// Whether the ext4 at a mount point has had an error, in this mount or an earlier one.
 ///
 /// # Errors
 /// Returns `NotMounted` unless a loop device is mounted there, and `Failed` if the directory or

@@ -70,7 +70,7 @@ pub use image::{
     usage_at_rest,
 };
 pub use layer::LayerDisk;
-pub use layer::has_errors;
+pub use layer::{has_errors, has_lost_writes};
 pub use link::{LinkId, ReplicaLink};
 pub use loop_device::{AttachError, CHOSEN_MINORS, LoopDevice};
 pub use mount::{

@@ -368,31 +368,46 @@ fn mounted_device(directory: &File) -> io::Result<Option<u64>> {
 
 /// Creates a detached mount of the volume on `device`, which is backed by `image`.
 ///
-/// `discard` punches holes into the image for deleted data. `errors` overrides the superblock, in
-/// which an image from another node could request a kernel panic on errors. `noinit_itable` avoids
-/// writing zeroes to a sparse image.
+/// `discard` punches holes into the image for deleted data. `noinit_itable` avoids writing zeroes
+/// to a sparse image.
 pub(crate) fn mount_detached(
     device: &LoopDevice,
     image: &Path,
     provisioning: Provisioning,
 ) -> Result<OwnedFd, MountError> {
     let discard = if provisioning == Provisioning::Thin { "discard" } else { "nodiscard" };
-    let options = [("errors", Some("remount-ro")), (discard, None), ("noinit_itable", None)];
-    detached_ext4(device, image, &options)
+    detached_ext4(device, image, &[(discard, None), ("noinit_itable", None)])
 }
 
+/// Creates a detached mount of an ext4 that takes no more writes once it has lost one.
 pub(crate) fn detached_ext4(
     device: &LoopDevice,
     image: &Path,
     options: &[(&str, Option<&str>)],
 ) -> Result<OwnedFd, MountError> {
-    match create_detached_mount("ext4", Some(&device.path), options) {
+    // `errors` also overrides the superblock, in which an image from another node could request a
+    // kernel panic on errors.
+    let mut options = options.to_vec();
+    options.extend([("errors", Some("remount-ro")), ("data_err", Some("abort"))]);
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    if needs_dioread_lock(&release) {
+        options.push(("dioread_lock", None));
+    }
+
+    match create_detached_mount("ext4", Some(&device.path), &options) {
         Err(Errno::NODEV) => Err(MountError::NoExt4),
         Err(Errno::INVAL | Errno::UCLEAN | Errno::BADMSG) => {
             Err(MountError::Corrupt { image: image.to_owned() })
         }
         result => Ok(result.map_err(failed("mount the file system in", image))?),
     }
+}
+
+/// Before Linux 6.15, ext4 ignores `data_err=abort` with its default, `dioread_nolock`.
+fn needs_dioread_lock(kernel_release: &str) -> bool {
+    let mut numbers = kernel_release.split(|c: char| !c.is_ascii_digit());
+    let mut next = || numbers.next().and_then(|number| number.parse::<u32>().ok()).unwrap_or(0);
+    (next(), next()) < (6, 15)
 }
 
 /// Creates a detached `nodev,nosuid` mount, which lasts as long as the returned descriptor is open.
@@ -416,4 +431,18 @@ pub(crate) fn create_detached_mount(
     fsconfig_create(&context)?;
     let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOSUID;
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_kernels_need_dioread_lock() {
+        for (release, expected) in
+            [("6.1.0-28-amd64\n", true), ("6.15-rc1", false), ("7.0.1\n", false), ("", true)]
+        {
+            assert_eq!(needs_dioread_lock(release), expected, "{release}");
+        }
+    }
 }

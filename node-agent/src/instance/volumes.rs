@@ -219,6 +219,18 @@ pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Str
     entries(&links_dir(machine, id))?.into_iter().map(volume).collect()
 }
 
+/// Returns a message for the user if one of a task instance's mounted volumes has lost writes.
+pub(crate) fn lost_writes(machine: &Machine, id: &InstanceId) -> Option<String> {
+    // The check fails for a volume that isn't mounted, which nothing writes to.
+    let (name, _) = volumes(machine, id)
+        .ok()?
+        .into_iter()
+        .find(|(_, local)| volume::has_lost_writes(&local.mount_point()).unwrap_or(false))?;
+    Some(format!(
+        "unsynced writes to volume {name} were lost: the node's disk was full or has failed"
+    ))
+}
+
 /// Lists the names and paths of a directory's entries. A missing directory counts as empty.
 fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     let named = |entry: std::io::Result<std::fs::DirEntry>| {

@@ -2,7 +2,7 @@
 //!
 //! The kernel enforces the limits on memory, processes and each writable layer. Those layers take
 //! their space from the node's disk as they grow. So the agent polls the free space, and evicts a
-//! container that fills the disk, or whose layer has lost writes.
+//! container that fills the disk, or whose layer or volume has lost writes.
 //!
 //! A *member* is one container of a task, and a *run* is one life of a member, until it restarts.
 
@@ -17,9 +17,9 @@ use tokio::time::sleep;
 
 use super::Lifecycle;
 use super::bundle::cpu_quota;
-use super::run::KILL_TIMEOUT;
+use super::run::{KILL_TIMEOUT, recorded_state};
 use super::watch::sigkill_exit;
-use crate::instance::{InstanceContainer, record_exit_cause, writable_layer};
+use crate::instance::{InstanceContainer, lost_writes, record_exit_cause, writable_layer};
 use crate::machine::Machine;
 
 /// Interval between checks of the disk's free space. A check is one system call, and a fast disk
@@ -86,12 +86,11 @@ async fn enforce_once(
         let members = tasks.flat_map(|task| InstanceContainer::containers(&task.instance(), task));
         scan_writable_layers(machine, members.map(|(member, _)| member))
     });
-    let (mut usage, failed_layers) = scanned.await?;
+    let LayerScan { mut usage, failed } = scanned.await?;
 
-    // List each container to evict, with the reason: all whose layer has lost writes, and, if the
+    // List each container to evict, with the reason: all that have lost writes, and, if the
     // disk is nearly full, the one that has been filling it fastest since `before`.
-    let mut offenders: Vec<_> =
-        failed_layers.iter().map(|run| (run, FAILED_LAYER.to_owned())).collect();
+    let mut offenders: Vec<_> = failed.iter().map(|(run, reason)| (run, reason.clone())).collect();
     offenders.extend(disk_limits.container_to_evict(before, &usage));
 
     let mut freed_bytes = 0;
@@ -105,7 +104,7 @@ async fn enforce_once(
             Err(error) => {
                 tracing::warn!(
                     instance = %run.member,
-                    "failed to evict container for excessive disk usage: {error:#}"
+                    "failed to evict container: {error:#}"
                 )
             }
         }
@@ -115,12 +114,17 @@ async fn enforce_once(
     Ok(usage)
 }
 
-/// Adjusts and measures the space of the containers' writable layers, and lists those that have
-/// failed.
+struct LayerScan {
+    usage: DiskUsage<RunId>,
+    /// The containers that have lost writes, each with the reason to evict it.
+    failed: Vec<(RunId, String)>,
+}
+
+/// Adjusts and measures the space of the containers' writable layers, and looks for lost writes.
 fn scan_writable_layers(
     machine: &Machine,
     members: impl Iterator<Item = InstanceContainer>,
-) -> Result<(DiskUsage<RunId>, Vec<RunId>)> {
+) -> Result<LayerScan> {
     let mut usage =
         DiskUsage { free_bytes: machine.limits.reserve.free_bytes()?, written_bytes: [].into() };
     let mut failed = Vec::new();
@@ -140,13 +144,18 @@ fn scan_writable_layers(
         };
 
         if layer.has_failed().unwrap_or(false) {
-            failed.push(run.clone());
+            failed.push((run.clone(), FAILED_LAYER.to_owned()));
+        } else if is_running(machine, &member)
+            && let Some(loss) = lost_writes(machine, &member.instance)
+        {
+            // The volume stays read-only until the whole task restarts, which mounts it again.
+            failed.push((run.clone(), format!("killed because {loss}")));
         }
         // The image is sparse, and stat(2) counts its allocated blocks in units of 512 bytes.
         usage.written_bytes.insert(run, image.blocks() * 512);
     }
 
-    Ok((usage, failed))
+    Ok(LayerScan { usage, failed })
 }
 
 /// Sets the limits of the parent cgroup of all containers. Called periodically, because systemd
@@ -181,6 +190,10 @@ fn limit_parent_cgroup(machine: &Machine) {
             anyhow!(error)
         );
     }
+}
+
+fn is_running(machine: &Machine, member: &InstanceContainer) -> bool {
+    recorded_state(machine, member).is_some_and(|state| state.phase == ContainerPhase::Running)
 }
 
 fn run_of(machine: &Machine, member: &InstanceContainer) -> Option<RunId> {

@@ -20,7 +20,7 @@ use tokio::sync::{broadcast, oneshot};
 use super::Lifecycle;
 use super::completion::{needs_output_sync, sync_output};
 use super::run::{ContainerRun, ExitInfo};
-use crate::instance::{InstanceContainer, exit_cause, runtime_id};
+use crate::instance::{InstanceContainer, exit_cause, lost_writes, runtime_id};
 use crate::machine::Machine;
 
 /// Stack size of the thread that watches one container. It can be small, because the thread only
@@ -89,6 +89,8 @@ fn report_exit(run: &ContainerRun, id: &InstanceId, mut main: ExitInfo) {
     }
 
     let (exit, reason) = task_exit(machine, id, main);
+    // An application may exit on a write error before the agent has noticed the cause.
+    let reason = reason.or_else(|| lost_writes(machine, id));
     let stable = ran_long_enough_to_reset_backoff(lifecycle, id);
     run.send_event(InstanceEvent::Exited { exit, stable, reason });
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use dray_volume::{self as volume, BlockSender, CreateError, GrowError, MountError, SendError};
 
-use crate::test_dir::{TestDir, devices, fsck_errors, grow, wait_until_detached};
+use crate::test_dir::{TestDir, devices, fsck_errors, grow, wait_until, wait_until_detached};
 use crate::writer::Writer;
 
 const MIB: u64 = 1 << 20;
@@ -25,6 +25,23 @@ fn new_volume_is_empty_and_sparse() {
     assert!(matches!(volume::create(&image, 10 << 30), Err(CreateError::Exists { .. })));
 
     assert!(matches!(volume::create(&place.path("other"), MIB), Err(CreateError::TooSmall { .. })));
+}
+
+#[test]
+fn lost_writes_are_reported_until_the_next_mount() {
+    let place = TestDir::new();
+    let (image, dir) = place.volume(32 * MIB);
+    assert!(!volume::has_lost_writes(&dir).unwrap());
+
+    let device = devices(&image).remove(0);
+    let name = device.file_name().unwrap().to_str().unwrap();
+    fs::write(format!("/sys/fs/ext4/{name}/trigger_fs_error"), "test").unwrap();
+    wait_until("the error is reported", || volume::has_lost_writes(&dir).unwrap());
+
+    volume::unmount(&dir).unwrap();
+    wait_until_detached(&image);
+    volume::mount(&image, &dir).unwrap();
+    assert!(!volume::has_lost_writes(&dir).unwrap());
 }
 
 #[test]

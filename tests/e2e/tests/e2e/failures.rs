@@ -135,7 +135,7 @@ fn volume_of_a_task_that_never_started_leaves_with_a_drain() -> Result<()> {
 }
 
 #[test]
-fn restart_remounts_a_volume_after_a_full_disk() -> Result<()> {
+fn lost_writes_to_a_volume_restart_its_task() -> Result<()> {
     with_disks("remount", ClusterSize { schedulers: 1, nodes: 1 }, 128, |cluster| {
         let manifest = with_replica(&app(1)).replace(", replicas: 2", "");
         let node = start(cluster, &manifest)?;
@@ -144,13 +144,14 @@ fn restart_remounts_a_volume_after_a_full_disk() -> Result<()> {
         let write = || cluster.ctl(&["exec", TASK, "--", "sh", "-c", write]).map(drop);
 
         let full = FullDisk::of(&cluster.data_dir(&node)?)?;
-        wait::until("the volume to turn read-only", WAIT_TIMEOUT, || {
-            Ok(format!("{:?}", write()).contains("Read-only").then_some(()))
+        wait::until_ok("an event that reports the loss", WAIT_TIMEOUT, || {
+            let written = write();
+            let events = cluster.ctl(&["get", "events"])?;
+            ensure!(events.contains("writes to volume data were lost"), "{written:?}\n{events}");
+            Ok(())
         })?;
         drop(full);
-        ensure!(write().is_err(), "the volume has recovered by itself");
 
-        process::kill_and_wait(pid(cluster)?)?;
         wait::until_ok("the volume to be writable", WAIT_TIMEOUT, write)
     })
 }
