@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use dray_agent_core::identity::FileIdentity;
 use dray_linux::IDS_PER_CONTAINER;
 use dray_linux::error::OsContext as _;
+use dray_migration::bounded;
 use dray_migration::criu::image::remap_host_ids;
 use dray_migration::files::{TreePolicy, TreePurpose, TreeReceiver as Tree};
 use dray_migration::preflight::TargetRequirements;
@@ -38,7 +39,7 @@ use crate::transfer::{
 /// connections: up to 32,768, at about 130 bytes each.
 const METADATA_BYTES_MAX: u64 = 8 << 20;
 /// Maximum size of the list of file checksums that a migration's source sends, in bytes. It takes
-/// about 100 bytes per file plus 30 per MiB of data. So this allows for over two million files.
+/// about 100 bytes per file plus 30 per MiB of data. [`bounded::json`] limits the parsed list.
 const CHECKSUMS_BYTES_MAX: u64 = 256 << 20;
 
 /// Ranges of UIDs and GIDs that may own received files.
@@ -143,7 +144,7 @@ fn read_checksums(incoming: &IncomingTask, reader: ArchiveReader) -> Result<Tree
     let is_wanted = incoming.verify.is_none_or(|verify| verify == Verification::Contents);
     ensure!(is_wanted, "the source sent checksums that were not requested");
 
-    serde_json::from_reader(BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)))
+    serde_json::from_reader(bounded::json(reader.take(CHECKSUMS_BYTES_MAX)))
         .with_context(|| "failed to parse the source's checksums")
 }
 

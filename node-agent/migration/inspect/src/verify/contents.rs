@@ -74,13 +74,16 @@ impl ContentChecksums {
             return Ok(());
         }
 
-        let read =
-            || Ok(serde_json::from_str(&bounded::read_to_string(images.join(CONTENTS_FILE))?)?);
-        let Self { sums, skipped } = read().map_err(VerifyError::Snapshot)?;
+        let Self { sums, skipped } = Self::load(images).map_err(VerifyError::Snapshot)?;
         let here = Self { sums: Checksums::default(), skipped }
             .read(container)
             .map_err(VerifyError::Inspect)?;
         Ok(sums.compare(&here.sums)?)
+    }
+
+    fn load(images: &Path) -> io::Result<Self> {
+        let text = bounded::read_to_string(images.join(CONTENTS_FILE))?;
+        Ok(serde_json::from_reader(bounded::json(text.as_bytes()))?)
     }
 
     fn read(mut self, container: &Container) -> io::Result<Self> {
