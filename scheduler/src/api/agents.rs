@@ -11,6 +11,7 @@ use dray_scheduler_core::place::waiting::reason;
 use dray_scheduler_core::{Refusal, State};
 use futures::TryStreamExt;
 use futures::future::OptionFuture;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
@@ -26,6 +27,8 @@ use crate::nodes::agents::{AGENT_MESSAGE_BYTES_MAX, AgentChannels, peer};
 pub(super) struct AgentConnection {
     pub(super) node: NodeName,
     channel: Channel,
+    /// Ends the connection, unless other calls share it.
+    close: CancellationToken,
     caller: Option<Arc<Caller>>,
 }
 
@@ -45,7 +48,7 @@ impl Api {
     }
 
     pub(super) async fn connect_to_task(&self, task: &str) -> Result<AgentConnection, Status> {
-        self.open_channel(task, AgentChannels::dedicated_channel).await
+        self.open_channel(task, AgentChannels::closable_channel).await
     }
 
     /// Like [`Api::connect_to_task`], for a call that isn't a stream.
@@ -53,20 +56,27 @@ impl Api {
         &self,
         task: &str,
     ) -> Result<AgentConnection, Status> {
-        self.open_channel(task, AgentChannels::channel).await
+        self.open_channel(task, |agents, node, address, _| agents.channel(node, address)).await
     }
 
     async fn open_channel(
         &self,
         task: &str,
-        open: fn(&AgentChannels, &NodeName, SocketAddr) -> Result<Channel, Status>,
+        open: fn(
+            &AgentChannels,
+            &NodeName,
+            SocketAddr,
+            &CancellationToken,
+        ) -> Result<Channel, Status>,
     ) -> Result<AgentConnection, Status> {
         self.require_access_to(&format!("task/{task}"))?;
         self.charge(AGENT_CALL_COST).await;
 
         let (node, address) = self.read(|state| task_node(state, task)).await??;
+        let close = CancellationToken::new();
         Ok(AgentConnection {
-            channel: open(&self.agents, &node, address)?,
+            channel: open(&self.agents, &node, address, &close)?,
+            close,
             node,
             caller: self.caller.clone(),
         })
@@ -93,7 +103,8 @@ impl AgentConnection {
     ///
     /// If the caller's access is revoked, the call to the agent is canceled, which kills a command
     /// that it runs. `produce` forwards in a task of its own, so this happens even while the client
-    /// doesn't read.
+    /// doesn't read. The connection ends with a stream that fails or is canceled, even if the agent
+    /// doesn't read either.
     pub(super) fn relay<T: Payload>(
         &self,
         response: RpcResult<Streaming<T>>,
@@ -101,11 +112,15 @@ impl AgentConnection {
         let mut responses =
             prefix_errors_with_node(self.unwrap_response(response)?, self.node.to_string());
         let revoked = OptionFuture::from(self.caller.clone().map(Caller::revoked));
+        let close_on_drop = self.close.clone().drop_guard();
         Ok(produce(|out| async move {
             let copy = async {
                 while let Some(response) = responses.try_next().await? {
                     out.send(response).await?;
                 }
+
+                // A task that has closed its half of a forwarded connection may still be reading.
+                close_on_drop.disarm();
                 Ok(())
             };
 

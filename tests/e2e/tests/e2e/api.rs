@@ -67,6 +67,7 @@ fn users_guide_works_and_revocation_ends_streams() -> Result<()> {
             "python sees ['ticker-0.shop']",
             r#""call":"Exec","objects":["task/ticker-0.shop"],"detail":"sh""#,
             "the token is not valid",
+            "blocked=killed",
             "logs=1",
             "exec=1",
         ];
