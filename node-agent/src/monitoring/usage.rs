@@ -20,7 +20,7 @@ use procfs::{Current, CurrentSI, KernelStats, Meminfo};
 use tokio::sync::watch;
 
 use crate::handle::NodeHandle;
-use crate::instance::{InstanceContainer, local_volume};
+use crate::instance::{InstanceContainer, local_volume, writable_layer};
 use crate::machine::Machine;
 
 /// Interval for sampling CPU and memory usage while the node's memory usage is high or new tasks
@@ -54,6 +54,7 @@ struct Counters {
 struct ContainerCounters {
     usage: CgroupUsage,
     cpu_limit_millis: Option<u64>,
+    layer_bytes: u64,
 }
 
 /// The machine's CPU time since it booted.
@@ -187,7 +188,10 @@ fn read_counters(machine: &Machine, assignment: &Assignment) -> Result<Counters>
                 && usage.pids > 0
             {
                 let cpu_limit_millis = container.resources.limits.cpu.map(|limit| limit.0);
-                running.insert(member.number, ContainerCounters { usage, cpu_limit_millis });
+                // The container may just have been removed.
+                let layer_bytes = writable_layer(machine, &member).used_bytes().unwrap_or(0);
+                let counters = ContainerCounters { usage, cpu_limit_millis, layer_bytes };
+                running.insert(member.number, counters);
             }
         }
         tasks.insert(id, running);
@@ -233,7 +237,8 @@ fn record_usage(
             None => continue,
         };
         let volume_bytes = now.volume_bytes[&id.task];
-        usage.tasks.insert(id.task.clone(), TaskUsage { volume_bytes, ..used });
+        let layer_bytes = now.tasks[id].values().map(|container| container.layer_bytes).sum();
+        usage.tasks.insert(id.task.clone(), TaskUsage { volume_bytes, layer_bytes, ..used });
     }
 
     // Keep the last value of non-task usage during a migration, whose overhead is brief and whose
@@ -336,8 +341,9 @@ fn rates(
         is_at_limit: limit_millis.is_some_and(|limit| cpu_millis * 100 >= limit * AT_LIMIT_PERCENT),
         working_set_bytes: now.working_set_bytes,
         unreclaimable_bytes: now.unreclaimable_bytes,
-        // Volumes belong to the task, so the caller fills this in.
+        // Disk usage isn't in the cgroup, so the caller fills it in.
         volume_bytes: 0,
+        layer_bytes: 0,
     }
 }
 
@@ -367,8 +373,11 @@ mod tests {
 
     /// Returns a sample of one task, in which the containers with these numbers are running.
     fn sample(running: &[u32]) -> Counters {
-        let counters =
-            || ContainerCounters { usage: CgroupUsage::default(), cpu_limit_millis: None };
+        let counters = || ContainerCounters {
+            usage: CgroupUsage::default(),
+            cpu_limit_millis: None,
+            layer_bytes: 0,
+        };
         let containers = running.iter().map(|number| (*number, counters())).collect();
         let id: InstanceId = "web-0@1".parse().unwrap();
         Counters {

@@ -65,6 +65,9 @@ pub struct TaskUsage {
     /// The space in use on the task's volumes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub volume_bytes: u64,
+    /// The space in use in the writable layers of the task's containers.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub layer_bytes: u64,
 }
 
 /// Resource usage of a node's tasks and other processes since its last report.

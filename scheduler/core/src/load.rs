@@ -201,6 +201,8 @@ pub struct TaskLoad {
     pub span_ms: u64,
     /// The space in use on the task's volumes.
     pub volume_bytes: u64,
+    /// The space in use in the task's writable layers.
+    pub layer_bytes: u64,
 }
 
 /// The load of the whole cluster at one point in time, assuming that all in-progress migrations

@@ -229,7 +229,12 @@ fn task_load(
         demand.memory_bytes = demand.memory_bytes.min(limit);
     }
 
-    TaskLoad { demand, span_ms: history.span_ms, volume_bytes: history.last.volume_bytes }
+    TaskLoad {
+        demand,
+        span_ms: history.span_ms,
+        volume_bytes: history.last.volume_bytes,
+        layer_bytes: history.last.layer_bytes,
+    }
 }
 
 fn is_running(task: &Task) -> bool {

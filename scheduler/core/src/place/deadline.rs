@@ -195,11 +195,12 @@ pub(super) fn estimate(
     };
     let rate = policy(state, task).bandwidth.map_or(rate, |limit| limit.0.min(rate));
 
-    // The size of the files outside of volumes is known only from the task's last migration.
+    // The last migration's files include the logs, and are known before the task's first metrics.
     let last_migration =
         successful_migrations_newest_first(state).find(|migration| migration.task == task.id);
     let file_bytes = last_migration
-        .map_or(0, |last| last.stats.bytes.files.saturating_sub(last.stats.volume_bytes));
+        .map_or(0, |last| last.stats.bytes.files.saturating_sub(last.stats.volume_bytes))
+        .max(snapshot.layer_bytes(task));
     let bytes = (snapshot.demand(task).memory_bytes as u64)
         .saturating_add(volume_bytes)
         .saturating_add(file_bytes);

@@ -208,6 +208,11 @@ impl<'a> ClusterSnapshot<'a> {
         self.loads.task(&task.id).map_or_else(guess, |measured| measured.demand)
     }
 
+    /// Returns the space in use in a task's writable layers, or zero if it has no metrics.
+    pub(crate) fn layer_bytes(&self, task: &Task) -> u64 {
+        self.loads.task(&task.id).map_or(0, |measured| measured.layer_bytes)
+    }
+
     pub(crate) fn volumes(&self, task: &Task) -> VolumeTransfer {
         VolumeTransfer::of(
             self.state,

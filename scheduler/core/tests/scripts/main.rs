@@ -338,6 +338,27 @@ fn drain_counts_the_files_of_a_task_whose_volume_was_sent_as_a_delta() {
 }
 
 #[test]
+fn drain_counts_the_writable_layer_of_a_task_that_has_never_migrated() {
+    let mut harness = Harness::new();
+    run_all(
+        &mut harness,
+        &[
+            "node node-1 tracking=wp",
+            "import node-1 redis:7 sha256:a",
+            "apply web",
+            "settle",
+            "run node-1",
+            "node node-2 tracking=wp",
+            "use web-0 layer=20Gi",
+            "measure 60",
+        ],
+    );
+
+    let plan = harness.run("drain node-1 within=60").join("\n");
+    assert!(plan.contains(&format!("bytes: {},", 20_u64 << 30)), "{plan}");
+}
+
+#[test]
 fn refused_expansion_names_the_growth_of_all_volumes_on_the_node() {
     let mut harness = Harness::new();
     run_all(

@@ -151,6 +151,7 @@ fn usage(args: &ScriptArgs<'_>) -> TaskUsage {
         working_set_bytes: bytes,
         unreclaimable_bytes: bytes,
         volume_bytes: args.key("volumes").map_or(0, |text| text.parse::<MemoryBytes>().unwrap().0),
+        layer_bytes: args.key("layer").map_or(0, |text| text.parse::<MemoryBytes>().unwrap().0),
         ..TaskUsage::default()
     }
 }
