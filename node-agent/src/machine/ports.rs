@@ -47,6 +47,19 @@ impl Machine {
         &self,
         schedulers: &BTreeSet<SocketAddr>,
     ) -> Result<ListeningPortsResponse> {
+        let mut ports = ListeningPortsResponse::default();
+        for (transport, port) in &self.listeners()? | &self.reserved_ports(schedulers) {
+            match transport {
+                Transport::Tcp => ports.tcp.push(port.into()),
+                Transport::Udp => ports.udp.push(port.into()),
+            }
+        }
+
+        Ok(ports)
+    }
+
+    /// The host's TCP and UDP ports that have a listener which a published port would hide.
+    pub(crate) fn listeners(&self) -> Result<BTreeSet<(Transport, u16)>> {
         // Published ports don't apply to the address of Dray's DNS server, so `listening` skips it.
         let resolver = self.network().ok().map(|network| network.spec().resolver);
         let tcp_sockets = both_families(net::tcp(), net::tcp6())?
@@ -59,19 +72,10 @@ impl Machine {
         let udp_ports = listening(udp_sockets, resolver)
             .into_iter()
             .filter(|port| *port < FIRST_EPHEMERAL_PORT);
-        let mut ports = ListeningPortsResponse {
-            tcp: listening(tcp_sockets, resolver).into_iter().map(u32::from).collect(),
-            udp: udp_ports.map(u32::from).collect(),
-        };
+        let tcp_ports = listening(tcp_sockets, resolver).into_iter();
 
-        for (transport, port) in self.reserved_ports(schedulers) {
-            match transport {
-                Transport::Tcp => ports.tcp.push(port.into()),
-                Transport::Udp => ports.udp.push(port.into()),
-            }
-        }
-
-        Ok(ports)
+        let tcp = tcp_ports.map(|port| (Transport::Tcp, port));
+        Ok(tcp.chain(udp_ports.map(|port| (Transport::Udp, port))).collect())
     }
 }
 

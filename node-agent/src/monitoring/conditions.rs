@@ -28,6 +28,9 @@ use crate::network::catalog::Catalog;
 /// The pause between probes. A judgment: it trades the work of an idle node for how soon a fault
 /// shows.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause between probes of the ports. Longer, because the kernel walks through all of its
+/// sockets to list them.
+const PORTS_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// A probe must fail this often in a row, which takes longer than the agent's own repairs.
 const FAILURES_MIN: u32 = 4;
 /// The pause after a failure. [`FAILURES_MIN`] failures then span more than the
@@ -81,7 +84,7 @@ impl NodeConditions {
         let capabilities = &self.machine.about.capabilities;
         let mut probes = BTreeSet::from([NodeProbe::Disk, NodeProbe::Overlay, NodeProbe::Catalog]);
         if capabilities.firewall {
-            probes.extend([NodeProbe::Dns, NodeProbe::Forwarding]);
+            probes.extend([NodeProbe::Dns, NodeProbe::Forwarding, NodeProbe::Ports]);
         }
 
         probes.extend(capabilities.addresses.iter().copied().map(NodeProbe::Link));
@@ -104,6 +107,9 @@ impl NodeConditions {
         } else {
             HANG_TIMEOUT
         };
+
+        let interval =
+            if probe == NodeProbe::Ports { PORTS_PROBE_INTERVAL } else { PROBE_INTERVAL };
 
         let mut consecutive_failures = 0;
         loop {
@@ -132,7 +138,7 @@ impl NodeConditions {
                     self.record_outcome(&probe, Some(format!("{error:#}")));
                 }
             }
-            sleep(PROBE_INTERVAL).await;
+            sleep(interval).await;
         }
     }
 
@@ -154,6 +160,13 @@ impl NodeConditions {
             NodeProbe::SharedPath(path) => {
                 let path = PathBuf::from(path);
                 blocking(move || check_share(&path)).await
+            }
+            NodeProbe::Ports => {
+                let assignment = self.node.assignment();
+                let catalog = self.catalog.current();
+                machine
+                    .blocking(move |machine| network::check_ports(machine, &assignment, &catalog))
+                    .await
             }
         }
     }

@@ -30,6 +30,8 @@ pub enum NodeProbe {
     Link(Ipv4Net),
     /// The server of a shared path responds.
     SharedPath(String),
+    /// No published port hides a process that listens on the machine. No task depends on this.
+    Ports,
 }
 
 /// A probe that fails.
@@ -41,8 +43,8 @@ pub struct NodeFault {
 
 impl NodeProbe {
     /// The types of all conditions that probes decide.
-    pub const CONDITIONS: [&str; 7] =
-        ["Disk", "Overlay", "DNS", "Forwarding", "Catalog", "Link", "SharedPath"];
+    pub const CONDITIONS: [&str; 8] =
+        ["Disk", "Overlay", "DNS", "Forwarding", "Catalog", "Link", "SharedPath", "Ports"];
 
     /// The type of the condition that is false while this probe fails.
     pub fn condition(&self) -> &'static str {
@@ -54,6 +56,7 @@ impl NodeProbe {
             NodeProbe::Catalog => "Catalog",
             NodeProbe::Link(_) => "Link",
             NodeProbe::SharedPath(_) => "SharedPath",
+            NodeProbe::Ports => "Ports",
         }
     }
 }
@@ -68,7 +71,8 @@ impl fmt::Display for NodeProbe {
             | NodeProbe::Overlay
             | NodeProbe::Dns
             | NodeProbe::Forwarding
-            | NodeProbe::Catalog => Ok(()),
+            | NodeProbe::Catalog
+            | NodeProbe::Ports => Ok(()),
         }
     }
 }
@@ -89,6 +93,7 @@ impl TryFrom<String> for NodeProbe {
             NodeProbe::Dns,
             NodeProbe::Forwarding,
             NodeProbe::Catalog,
+            NodeProbe::Ports,
         ];
 
         let probe = match text.split_once(' ') {

@@ -198,6 +198,7 @@ impl TaskRequirements {
                 matches!(self.floating_ip, Ok(Some(ip)) if ip.network.contains(&link.addr()))
             }
             NodeProbe::SharedPath(path) => self.host_paths.contains(path),
+            NodeProbe::Ports => false,
         }
     }
 

@@ -1,10 +1,14 @@
 //! The probes of the node's network.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dray_model::assignment::Assignment;
+use dray_model::catalog::Catalog;
+use dray_model::spec::{Port, Protocol};
+use dray_network::Transport;
 use dray_network::encryption::WIREGUARD_PORT;
 use ipnet::Ipv4Net;
 
@@ -96,4 +100,58 @@ pub(super) async fn check_link(machine: &Machine, address: Ipv4Net) -> Result<()
         "the machine's link to {network} is down; see `ip address`"
     );
     Ok(())
+}
+
+/// Checks that no published port hides a listener. `apply` checks that too, but a listener may
+/// start later, or be on a node that joins later.
+pub(super) fn check_ports(
+    machine: &Machine,
+    assignment: &Assignment,
+    catalog: &Catalog,
+) -> Result<()> {
+    let mut ports = catalog.services.values().flat_map(|service| &service.ports);
+    if ports.all(|port| port.publish.is_none()) {
+        return Ok(());
+    }
+
+    // A reserved port isn't forwarded, even if it is published.
+    let listeners = &machine.listeners()? - &machine.reserved_ports(&assignment.schedulers);
+    for (workload, service) in &catalog.services {
+        if let Some(port) = find_hidden(&service.ports, &listeners) {
+            anyhow::bail!(
+                "workload {workload} publishes port {port}, which hides a process that listens on \
+                 it on this machine; see `ss -lntup`, and change the port of either"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the first of the published `ports` that has a listener.
+fn find_hidden(ports: &[Port], listeners: &BTreeSet<(Transport, u16)>) -> Option<u16> {
+    ports.iter().find_map(|port| {
+        let transport = match port.protocol {
+            Protocol::Tcp => Transport::Tcp,
+            Protocol::Udp => Transport::Udp,
+        };
+        port.publish.filter(|published| listeners.contains(&(transport, *published)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn published_port_hides_listener_of_its_protocol() {
+        let listeners = BTreeSet::from([(Transport::Tcp, 80), (Transport::Tcp, 8080)]);
+        let hidden = |protocol, publish| {
+            find_hidden(&[Port { name: String::new(), port: 80, protocol, publish }], &listeners)
+        };
+
+        assert_eq!(hidden(Protocol::Tcp, Some(8080)), Some(8080));
+        assert_eq!(hidden(Protocol::Udp, Some(8080)), None);
+        assert_eq!(hidden(Protocol::Tcp, Some(8081)), None);
+        assert_eq!(hidden(Protocol::Tcp, None), None);
+    }
 }
