@@ -323,7 +323,7 @@ fn host_name(container: &Container, id: &InstanceId) -> String {
 /// are killed first, then those furthest above their request. The kernel adds each process's share
 /// of memory, in thousandths. A container that can't exceed its request gets zero, because a lower
 /// value needs a capability that root lacks on some nodes.
-fn oom_score_adj(Resources { requests, limits }: Resources, capacity_bytes: u64) -> i32 {
+pub(super) fn oom_score_adj(Resources { requests, limits }: Resources, capacity_bytes: u64) -> i32 {
     let Some(request) = requests.memory.or(limits.memory) else { return 1000 };
     let reserved_permille =
         i32::try_from(request.0.saturating_mul(1000) / capacity_bytes.max(1)).unwrap_or(1000);

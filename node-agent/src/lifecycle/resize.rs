@@ -8,8 +8,8 @@ use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 
 use super::Lifecycle;
-use super::bundle::limits;
-use crate::instance::{InstanceContainer, grow_mounted_volumes};
+use super::bundle::{limits, oom_score_adj};
+use crate::instance::{InstanceContainer, grow_mounted_volumes, update_oom_score};
 use crate::machine::Machine;
 use crate::send::is_throttled;
 use crate::storage::volumes::is_in_transfer;
@@ -101,6 +101,12 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
 
         // Limits that an earlier migration has saved would otherwise be restored over the new ones.
         container.forget_saved_limits(machine)?;
+
+        // The new limits apply even if the node may not lower a score.
+        let score = oom_score_adj(spec.resources, machine.about.capacity.memory_bytes);
+        if let Err(error) = update_oom_score(machine, container, score) {
+            tracing::warn!(instance = %container, "failed to update the OOM score: {error:#}");
+        }
     }
 
     Ok(ResizeOutcome::Applied { note: needs_restart_note })

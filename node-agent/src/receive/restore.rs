@@ -25,7 +25,7 @@ use super::fetch::spawn_postcopy_fetch;
 use super::inbox::ReceivedTask;
 use crate::instance::{
     FreezePriority, InstanceContainer, active_containers, continue_totals, list_containers,
-    live_container,
+    live_container, record_oom_score,
 };
 use crate::lifecycle::{
     PacketBuffers, connect, init_of, netns_of, return_packets, watch_after, watch_sidecar,
@@ -174,6 +174,7 @@ impl PreparedRestore {
 
         // The task's usage counters and its health continue from their values on the source.
         self.continue_totals(received.metadata.totals);
+        self.record_oom_scores(received.metadata.oom_scores);
         if let Some(health) = received.metadata.health {
             self.continue_health(health).await;
         }
@@ -347,6 +348,24 @@ impl PreparedRestore {
                 );
             }
         }
+    }
+
+    /// Records the scores that the restored processes have brought along, so that the resize after
+    /// the migration can replace them. The freeze doesn't wait for that.
+    fn record_oom_scores(&self, scores: BTreeMap<u32, i32>) {
+        let machine = self.target.machine.clone();
+        let mut members = vec![InstanceContainer::main(&self.id)];
+        members.extend(self.sidecars.iter().map(|sidecar| sidecar.member.clone()));
+
+        spawn_blocking(move || {
+            for member in members {
+                if let Some(score) = scores.get(&member.number)
+                    && let Err(error) = record_oom_score(&machine, &member, *score)
+                {
+                    tracing::warn!(instance = %member, "failed to record the OOM score: {error:#}");
+                }
+            }
+        });
     }
 
     /// Applies the migration source's metadata about the task's sidecars and init containers, and

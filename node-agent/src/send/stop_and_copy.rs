@@ -64,6 +64,10 @@ pub(super) async fn send_final_state(
     let metadata = TaskMetadata {
         flows: join_worker(&mut dumped.flows).await??,
         totals: join_worker(&mut totals).await?,
+        oom_scores: candidate
+            .with_sidecars()
+            .map(|one| (one.member.number, one.oom_score))
+            .collect(),
         secondary_containers: sidecar_metadata(&source.machine, id)?,
         health: load_health(&source.machine, id),
         frozen_us: stream.target_time(dumped.frozen_us),

@@ -25,7 +25,7 @@ use dray_runtime::{Adopted, Container, MountBacking, ShimState};
 use super::identity::TaskFiles;
 use crate::instance::{
     InstanceContainer, TaskDemand, active_containers, criu_logs, disk_bytes, dump_dir,
-    dump_free_bytes, recreate_dir, volumes,
+    dump_free_bytes, given_oom_score, recreate_dir, volumes,
 };
 use crate::machine::{Machine, share_seen_by};
 
@@ -50,6 +50,8 @@ pub(crate) struct DumpCandidate {
     /// container.
     pub(super) files: TaskFiles,
     pub(super) member: InstanceContainer,
+    /// The `oom_score_adj` that Dray has given the container's processes.
+    pub(super) oom_score: i32,
     /// The task's other containers. Empty unless this is the main container.
     pub(super) sidecars: Vec<DumpCandidate>,
     /// The mount points in which a file lock is a blocker.
@@ -281,7 +283,8 @@ impl DumpCandidate {
         let watches = dangling_watches(machine, id, &spec)
             .context("failed to inspect the inotify watches")?;
         report.blockers.extend(watches);
-        report.blockers.extend(find_overwritten_mapping(&spec, &machine.bundle(id)?.upper_dir())?);
+        let bundle = machine.bundle(id)?;
+        report.blockers.extend(find_overwritten_mapping(&spec, &bundle.upper_dir())?);
 
         Ok(DumpCandidate {
             container,
@@ -289,6 +292,7 @@ impl DumpCandidate {
             spec,
             report,
             member: id.clone(),
+            oom_score: given_oom_score(machine, id, &bundle)?,
             sidecars: Vec::new(),
             shared_mounts: Vec::new(),
             files: TaskFiles::default(),

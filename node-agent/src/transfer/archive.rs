@@ -39,6 +39,9 @@ pub(crate) struct TaskMetadata {
     /// The counters of each running container, by its number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) totals: BTreeMap<u32, Totals>,
+    /// The `oom_score_adj` that the source has given each running container, by its number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) oom_scores: BTreeMap<u32, i32>,
 }
 
 /// The health and exit state of a sidecar or init container, which a migration's target needs.

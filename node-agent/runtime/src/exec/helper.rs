@@ -85,7 +85,7 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
     // inherits this flag, which keeps the container's processes from reading that memory.
     set_dumpable(false).context("make the exec helper non-dumpable")?;
     let mut bundle = read_bundle(&job.instance_dir).ok_or_else(not_running)?;
-    adopt_oom_score(&bundle);
+    adopt_oom_score(job.init.pid);
     bundle.load_secret_env().context("read the secret environment variables")?;
 
     let init = ProcessHandle::open(job.init).context("open the container's init process")?;
@@ -120,12 +120,14 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
     Ok(command)
 }
 
-/// Gives this process the container's OOM score. The command inherits it, and must not be better
-/// protected from the OOM killer than its container. Lowering the score may not be permitted.
-fn adopt_oom_score(bundle: &Bundle) {
-    let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
-    let _set_or_not_allowed =
-        std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
+/// Gives this process the OOM score of the container's init, which a resize or a migration may have
+/// changed. The command inherits it, and must not be better protected from the OOM killer than its
+/// container. Lowering the score may not be permitted.
+fn adopt_oom_score(init: i32) {
+    // If init has exited, no command starts.
+    if let Ok(score) = std::fs::read(format!("/proc/{init}/oom_score_adj")) {
+        let _set_or_not_allowed = std::fs::write("/proc/self/oom_score_adj", score);
+    }
 }
 
 fn not_running() -> Refusal {

@@ -183,6 +183,25 @@ fn limits_and_grace_period_update_in_place() -> Result<()> {
     })
 }
 
+#[test]
+fn oom_score_of_a_migrated_task_follows_its_request() -> Result<()> {
+    with_cluster("oom-score", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        let manifest = shell("web", 1, HEALTHY_SCRIPT);
+        apply_and_wait(cluster, &manifest)?;
+        let target = if cluster.task("web-0")?.node == "node-1" { "node-2" } else { "node-1" };
+        cluster.migrate_and_wait("web-0", target)?;
+
+        apply_and_wait(cluster, &manifest.replace("memory: 8Mi", "memory: 64Mi"))?;
+        wait::until_ok("the new OOM score to be applied", WAIT_TIMEOUT, || {
+            let script = "cat /proc/1/oom_score_adj /proc/self/oom_score_adj";
+            let scores = cluster.ctl(&["exec", "web-0", "--", "sh", "-c", script])?;
+            ensure!(scores.split_whitespace().eq(["0", "0"]), "the scores are {scores:?}");
+            Ok(())
+        })
+    })
+}
+
 /// Each line of the log says what happened, in order.
 #[test]
 fn hooks_run_after_the_start_and_before_the_signal() -> Result<()> {
