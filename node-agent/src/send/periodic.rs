@@ -301,8 +301,14 @@ mod tests {
 
     #[test]
     fn transient_blocker_is_reported_after_its_timeout() {
+        check_transient(ProcessCondition::SharedMemory);
+        check_transient(ProcessCondition::ZombiesInChroot);
+    }
+
+    #[track_caller]
+    fn check_transient(condition: ProcessCondition) {
         let process = Name { pid: 1, command: "server".into() };
-        let blockers = [Blocker::Process { process, condition: ProcessCondition::SharedMemory }];
+        let blockers = [Blocker::Process { process, condition }];
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
 
