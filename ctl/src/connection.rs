@@ -1,6 +1,7 @@
 //! Finds the schedulers to connect to, and the certificates to use. `context::resolve` has already
 //! filled in the flags from the environment and the current context.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -133,6 +134,16 @@ pub(crate) enum EndpointsError {
         /// The directory that was searched for a local cluster.
         local: String,
     },
+    /// No scheduler was specified, and this user can't look for one on this machine.
+    #[error(
+        "permission denied: cannot look for a cluster in {dir}\n\
+        only root can use the sockets of a cluster on this machine: use sudo, or specify a \
+        scheduler with --server HOST:PORT"
+    )]
+    PermissionDenied {
+        /// The directory that can't be read.
+        dir: String,
+    },
 }
 
 /// Access to environment variables and the file system, injectable for tests.
@@ -144,6 +155,8 @@ pub(crate) struct HostEnv<'a> {
     pub(crate) sockets: &'a dyn Fn(&Path) -> Vec<PathBuf>,
     /// Whether a file exists.
     pub(crate) exists: &'a dyn Fn(&Path) -> bool,
+    /// Whether this user lacks the permission to read a directory.
+    pub(crate) is_denied: &'a dyn Fn(&Path) -> bool,
 }
 
 impl Connection {
@@ -181,6 +194,9 @@ impl Connection {
             variable: &variable,
             sockets: &sockets,
             exists: &|path| path.exists(),
+            is_denied: &|dir| {
+                dir.read_dir().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+            },
         })
     }
 
@@ -220,7 +236,7 @@ impl Connection {
         }
 
         if sockets.is_empty() {
-            return Err(EndpointsError::NoCluster { local: local.display().to_string() });
+            return Err(why_no_sockets(&local, host));
         }
         if [&self.cert_dir, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some) {
             return Err(EndpointsError::UnusedCertificates);
@@ -248,6 +264,15 @@ impl Connection {
         };
 
         Ok(Endpoints::Servers { servers: self.server.clone(), certificates })
+    }
+}
+
+/// A directory that this user can't read may well have a cluster.
+fn why_no_sockets(local: &Path, host: &HostEnv<'_>) -> EndpointsError {
+    let mut searched = [Some(local), Path::new(SCHEDULER_SOCKET).parent()].into_iter().flatten();
+    match searched.find(|dir| (host.is_denied)(dir)) {
+        Some(dir) => EndpointsError::PermissionDenied { dir: dir.display().to_string() },
+        None => EndpointsError::NoCluster { local: local.display().to_string() },
     }
 }
 
@@ -297,6 +322,7 @@ mod tests {
                 sockets.filter(|path| there.contains(&path.to_str().unwrap())).collect()
             },
             exists: &|path| there.contains(&path.to_str().unwrap()),
+            is_denied: &|dir| dir == Path::new("/denied"),
         };
 
         match resolved(flags, around.variable).endpoints_in(&around) {
@@ -367,6 +393,18 @@ mod tests {
         let only_context = Connection { server: Vec::new(), ..context };
         assert!(decide(&only_context, &[at], &local).contains("require --server"));
         assert_eq!(decide(&only_context, &[("DRAY_SERVER", "a:1")], &[]), r#"["a:1"] /c/key.pem"#);
+    }
+
+    #[test]
+    fn unreadable_local_cluster_is_not_reported_as_missing() {
+        let flags = Connection::default();
+        let denied = [("DRAY_LOCAL_DIR", "/denied")];
+
+        assert_eq!(
+            decide(&flags, &denied, &[]),
+            "permission denied: cannot look for a cluster in /denied"
+        );
+        assert!(decide(&flags, &denied, &[SCHEDULER_SOCKET]).contains(SCHEDULER_SOCKET));
     }
 
     #[test]
