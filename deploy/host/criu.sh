@@ -17,7 +17,8 @@ probe_criu() {
     local reason version
     version=$(criu_version "$1")
     [[ ${version%%.*} -ge 4 ]] || { echo "Dray needs CRIU 4.0 or newer"; return 1; }
-    if ! reason=$("${BASH_SOURCE[0]%/*}/probe-criu.sh" "$1" 2>&1); then
+    # `clusterctl doctor` unpacks these scripts into /var/tmp, which may be mounted with noexec.
+    if ! reason=$(bash "${BASH_SOURCE[0]%/*}/probe-criu.sh" "$1" 2>&1); then
         tr '\n' ' ' <<<"$reason" | cut -c -240
         return 1
     fi
