@@ -4,17 +4,24 @@
 
 readonly debian_keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
-# Prints the URL of the Debian mirror in the host's apt configuration.
+# Prints the URL of a Debian mirror: $DRAY_DEBIAN_MIRROR, else the one in the host's apt sources, else debootstrap's default.
 debian_mirror() {
+    local mirror=${DRAY_DEBIAN_MIRROR:-$(host_mirror)}
+    echo "${mirror:-$(sed -n 's/^DEF_MIRROR="\(.*\)"$/\1/p' /usr/sbin/debootstrap 2>/dev/null)}"
+}
+
+# Only HTTP counts, because debootstrap can't read the lists of mirrors that Debian's cloud images have.
+host_mirror() {
     apt-get indextargets 'Created-By: Packages' --format '$(ORIGIN) $(CODENAME) $(REPO_URI)' |
-        awk '$1 == "Debian" && $2 !~ /-/ && !found { print $3; found = 1 }'
+        awk '$1 == "Debian" && $2 !~ /-/ && $3 ~ /^http/ && !found { print $3; found = 1 }'
 }
 
 # Writes an apt configuration for suite $2 into $1. Only the network settings are copied from the host's.
 write_apt_config() {
     local dir=$1 suite=$2 mirror
     mirror=$(debian_mirror)
-    [[ -n $mirror ]] || { echo "no Debian mirror found in the host's apt sources" >&2; return 1; }
+    [[ -n $mirror ]] || { echo "no Debian mirror found: install debootstrap, or set DRAY_DEBIAN_MIRROR" >&2; return 1; }
+    [[ -r $debian_keyring ]] || { echo "no $debian_keyring: install debian-archive-keyring" >&2; return 1; }
     mkdir -p "$dir"/{lists,archives}/partial "$dir/empty"
     : >"$dir/status"
     {
