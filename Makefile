@@ -1,18 +1,36 @@
-# `make` alone lists the targets. Run as root: containers, namespaces and CRIU are real.
+# `make` alone lists the targets. Containers, namespaces and CRIU are real, so a user needs sudo, which only those steps use.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-builtin-rules --no-print-directory
 
+# Under `sudo make` in a user's checkout, the recipes run as that user, who has the Rust toolchain and owns target/.
+ifdef SUDO_USER
+ifeq ($(shell id -u) $(shell stat -c %U .),0 $(SUDO_USER))
+export HOME := $(shell getent passwd $(SUDO_UID) | cut -d : -f 6)
+export USER := $(SUDO_USER)
+PATH := $(HOME)/.cargo/bin:$(PATH)
+SHELL := /usr/bin/setpriv --reuid $(SUDO_UID) --regid $(SUDO_GID) --init-groups /bin/bash
+endif
+endif
+AS_ROOT := deploy/host/as-root.sh
+# Refuses an unsupported machine, or one without $(1) GB of disk for the build, and asks for sudo's password.
+preflight = deploy/host/preflight.sh $(1) $$PPID
+
 TOOLS := $(CURDIR)/target/tools
 # A Python environment with the clients that test the API.
 API_TOOLS := $(TOOLS)/api
-export PATH := $(TOOLS)/node/bin:$(PATH):$(TOOLS)/bin:$(API_TOOLS)/bin
+export PATH := $(TOOLS)/node/bin:$(PATH):$(TOOLS)/bin:$(API_TOOLS)/bin:$(HOME)/.cargo/bin:/usr/sbin:/sbin
 INSTALL_VENV := test -x $(API_TOOLS)/bin/pip || python3 -m venv $(API_TOOLS) \
 	|| { deploy/host/install-tools.sh python3-venv && python3 -m venv $(API_TOOLS); }
 INSTALL_BUF := command -v buf >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet buf-bin==1.75.0; }
-DENY := $(firstword $(shell command -v cargo-deny) $(TOOLS)/bin/cargo-deny)
+# Installs conda-forge's package $(1) into the prefix $(2), with micromamba or else with py-rattler.
+conda_install = if command -v micromamba >/dev/null; then micromamba create --quiet --yes --prefix $(2) --channel conda-forge $(1); \
+	else { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet py-rattler==0.28.0 && $(API_TOOLS)/bin/python deploy/host/install-conda-package.py $(1) $(2); fi
+# Installs the command $(1) from the package of that name, unless it is on the PATH, and links it into $(2) or $(TOOLS)/bin.
+from_conda = command -v $(1) >/dev/null \
+	|| { $(call conda_install,$(1),$(TOOLS)/$(1)) && mkdir -p $(TOOLS)/bin && ln -srf $(TOOLS)/$(1)/bin/$(1) $(or $(2),$(TOOLS)/bin); }
 
 # Where the traces for `make replay` are. They are not part of the repository.
 TRACES ?= ../shared/traces
@@ -24,7 +42,7 @@ DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-d
 # Makes targets side by side. After a failure it makes them in turn, so that the error is the last thing printed.
 overlap = $(MAKE) --jobs $(1) || $(MAKE) $(1)
 
-.PHONY: packages crates demo-binaries demo-files test-binaries test-files test-unit
+.PHONY: packages crates test-stock demo-binaries demo-files test-binaries test-files test-unit
 .PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all test-criu campaigns test-api test-upgrade test-vm programs lint lint-docs check check-macos bench replay book clean
 
 help: ## list the targets
@@ -44,10 +62,7 @@ api-tools: ## install the clients that test the API: curl, buf, grpcurl and clie
 	deploy/host/install-tools.sh curl jq
 	$(INSTALL_VENV)
 	$(INSTALL_BUF)
-	command -v grpcurl >/dev/null \
-		|| { micromamba create --quiet --yes --prefix $(TOOLS)/grpcurl --channel conda-forge grpcurl && ln -sf ../../grpcurl/bin/grpcurl $(API_TOOLS)/bin; } \
-		|| GOBIN=$(API_TOOLS)/bin go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3 \
-		|| { echo 'install grpcurl, micromamba or Go 1.21 or newer, and try again' >&2; exit 1; }
+	$(call from_conda,grpcurl,$(API_TOOLS)/bin)
 	$(API_TOOLS)/bin/pip install --quiet ./clients/python
 
 console: ## build the web console in target/share/dray/console; needs Node.js 18 or newer
@@ -55,23 +70,21 @@ console: ## build the web console in target/share/dray/console; needs Node.js 18
 	cd ctl/console && { [ node_modules/.package-lock.json -nt package-lock.json ] || npm ci --loglevel error; } && node build.mjs
 
 console-tools: console ## install what the tests of the console need: Chromium, and Node.js 20 or newer
-	deploy/host/install-tools.sh chromium
+	deploy/host/install-chromium.sh $(TOOLS)
 	node -e 'process.exit(+(parseInt(process.versions.node) < 20))' \
-		|| { micromamba create --quiet --yes --prefix $(TOOLS)/node --channel conda-forge nodejs; } \
-		|| { echo 'install Node.js 20 or newer, or micromamba, and try again' >&2; exit 1; }
+		|| $(call conda_install,nodejs,$(TOOLS)/node)
 
 images: setup ## build the example images in target/images
 	examples/images/build.sh busybox redis postgres nginx python
 
 caddy: setup ## build an image of Caddy from conda-forge, for the tests of the ingress
-	command -v caddy >/dev/null \
-		|| { micromamba create --quiet --yes --prefix $(TOOLS)/caddy --channel conda-forge caddy && install -D $(TOOLS)/caddy/bin/caddy $(TOOLS)/bin/caddy; } \
-		|| { echo 'install Caddy 2.7 or newer, or micromamba, and try again' >&2; exit 1; }
+	$(call from_conda,caddy)
 	examples/images/build.sh caddy
 
 demo: ## live migration of Redis and PostgreSQL under load, a leader failover, load balancing and a rolling reboot (RELEASE=1 optimizes, KEEP=1 leaves the cluster up)
+	@$(call preflight,5)
 	+$(call overlap,demo-binaries demo-files)
-	target/$(if $(RELEASE),release,debug)/dray-demo $(if $(KEEP),--keep)
+	$(AS_ROOT) target/$(if $(RELEASE),release,debug)/dray-demo $(if $(KEEP),--keep)
 
 demo-binaries: packages crates
 	cargo build --locked $(if $(RELEASE),--release) --workspace $(DEMO)
@@ -84,11 +97,11 @@ demo-files: packages
 dist: setup console ## a release in target/dist: packages, tarballs, notices and an apt repository (DRAY_SIGNING_KEY=FINGERPRINT signs it, PROFILE=dev for a quick build)
 	command -v cargo-deb >/dev/null || cargo install --locked --root $(TOOLS) cargo-deb
 	deploy/host/install-tools.sh lintian dpkg-shlibdeps:dpkg-dev apt-ftparchive:apt-utils gpg gpg-agent python3
-	deploy/dist.sh $(PROFILE)
+	$(AS_ROOT) deploy/dist.sh $(PROFILE)
 
 .PHONY: test-dist
 test-dist: dist ## install and upgrade from the apt repository, in a throwaway root and with a throwaway key
-	tests/dist.sh
+	$(AS_ROOT) tests/dist.sh
 
 sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for others)
 	cargo build --locked --release -p dray-sim
@@ -96,22 +109,24 @@ sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for othe
 
 soak: images caddy ## migrations of mixed workloads, each with a random fault (N=MIGRATIONS, FIRST=SEED, ENGINE=criu); or UNATTENDED=MINUTES of failing machines
 	cargo build --locked --release $(BINARIES)
-	target/release/dray-soak --engine $(or $(ENGINE),auto) --migrations $(or $(N),50) --first $(or $(FIRST),1) $(if $(UNATTENDED),--unattended $(UNATTENDED))
+	$(AS_ROOT) target/release/dray-soak --engine $(or $(ENGINE),auto) --migrations $(or $(N),50) --first $(or $(FIRST),1) $(if $(UNATTENDED),--unattended $(UNATTENDED))
 
 fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS=NAMES)
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
 test: ## unit, simulation and end-to-end tests, with a short run of each campaign (SLOW=1 adds tests/slow.txt)
+	@$(call preflight,10)
 	+$(call overlap,test-binaries test-files)
-	tests/run.sh $(if $(SLOW),--with-slow)
+	$(AS_ROOT) tests/run.sh $(if $(SLOW),--with-slow)
 
 test-binaries: packages crates
 	cargo build --locked --workspace --bins --tests
 
 test-files: packages
 	$(MAKE) --jobs=1 images caddy api-tools console-tools
-	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils prometheus journalctl:systemd pebble
+	$(call from_conda,cargo-nextest)
+	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils prometheus journalctl:systemd pebble pgrep:procps
 
 test-unit: ## the tests of the decisions, the API's types and the libraries, and the simulation; needs no root and installs nothing
 	tests/run.sh --unit
@@ -120,36 +135,38 @@ test-unit: ## the tests of the decisions, the API's types and the libraries, and
 test-all: export DRAY_FULL_TESTS := 1
 test-all: export PROPTEST_CASES := 256
 test-all: SLOW := 1
-test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-dist test-vm ## everything, also what takes hours
+test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-dist test-vm test-stock ## everything, also what takes hours
 
 test-criu: test ## the end-to-end tests again, with CRIU for each `clusterctl migrate` that names no engine
-	DRAY_TEST_ENGINE=criu cargo test --locked -p dray-e2e --test e2e -- --skip pre_restore::
+	DRAY_TEST_ENGINE=criu $(AS_ROOT) cargo test --locked -p dray-e2e --test e2e -- --skip pre_restore::
 
 campaigns: images caddy console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
 	deploy/host/install-tools.sh mkfs.xfs:xfsprogs
 	CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --locked -p dray-sim --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
-	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
+	$(AS_ROOT) cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
 
 test-api: images api-tools ## the Go example, and schemathesis against the OpenAPI file
 	deploy/host/install-tools.sh go:golang-go protoc-gen-go protoc-gen-go-grpc golang-google-grpc-dev golang-github-golang-protobuf-1-5-dev
 	$(API_TOOLS)/bin/pip install --quiet 'schemathesis>=4,<5'
 	cargo build --locked $(BINARIES)
-	cargo test --locked -p dray-e2e --test e2e -- --ignored api::
+	$(AS_ROOT) cargo test --locked -p dray-e2e --test e2e -- --ignored api::
 
 test-upgrade: images ## upgrade a running cluster to a simulated next release, under clients
 	cargo build --locked $(BINARIES)
 	cargo test --locked -p dray-e2e --test upgrade
 
 test-vm: images caddy ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, cluster or reboot)
-	tests/vm/run.sh $(TIER)
+	$(AS_ROOT) tests/vm/run.sh $(TIER)
+
+test-stock: packages ## `make demo` and `make test` as a user of minimal Debian systems and a simulated Ubuntu (QUICK=1 compiles nothing; SYSTEMS=debian12, debian13 or ubuntu)
+	$(AS_ROOT) tests/stock.sh $(if $(QUICK),--quick) $(SYSTEMS)
 
 programs: caddy ## migrate real applications under load, ten times each (docs/compatibility.md; images of 180 MB)
-	examples/images/build.sh --all
+	$(AS_ROOT) examples/images/build.sh --all
 	cargo build --locked $(BINARIES)
-	if cargo nextest --version >/dev/null 2>&1; \
-		then cargo nextest run --locked -p dray-e2e --profile programs --no-fail-fast; \
-		else cargo test --locked -p dray-e2e --test programs; fi
+	$(call from_conda,cargo-nextest)
+	$(AS_ROOT) cargo nextest run --locked -p dray-e2e --profile programs --no-fail-fast
 
 lint: console ## formatting, spelling, retired words, protos, TypeScript and clippy, with warnings denied
 	command -v typos >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet typos; } \
@@ -164,30 +181,26 @@ lint: console ## formatting, spelling, retired words, protos, TypeScript and cli
 lint-docs: ## rustdoc, with warnings denied
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' cargo doc --locked --workspace --no-deps --document-private-items
 
-check: lint lint-docs $(DENY) ## both lints, the licences and sources of dependencies, and the GitHub workflows
-	$(DENY) --locked check bans licenses sources
-	command -v actionlint >/dev/null \
-		|| { micromamba create --quiet --yes --prefix $(TOOLS)/actionlint --channel conda-forge actionlint && install -D $(TOOLS)/actionlint/bin/actionlint $(TOOLS)/bin/actionlint; } \
-		|| { echo 'install actionlint or micromamba, and try again' >&2; exit 1; }
+check: lint lint-docs ## both lints, the licences and sources of dependencies, and the GitHub workflows
+	$(call from_conda,cargo-deny)
+	cargo deny --locked check bans licenses sources
+	$(call from_conda,actionlint)
 	actionlint .github/workflows/*.yml
 
 # Not part of `make check`, because it needs GitHub, and its result changes without a commit.
 .PHONY: advisories
-advisories: $(DENY) ## check the crates against RustSec's advisories (OFFLINE=1 uses the copy in ~/.cargo/advisory-dbs)
-	$(DENY) --locked check $(if $(OFFLINE),--disable-fetch) advisories
+advisories: ## check the crates against RustSec's advisories (OFFLINE=1 uses the copy in ~/.cargo/advisory-dbs)
+	$(call from_conda,cargo-deny)
+	cargo deny --locked check $(if $(OFFLINE),--disable-fetch) advisories
 
 check-macos: ## check that clusterctl compiles for macOS; links and runs nothing
 	tests/check-macos.sh
-
-$(TOOLS)/bin/cargo-deny:
-	{ micromamba create --quiet --yes --prefix $(TOOLS)/cargo-deny --channel conda-forge cargo-deny && mkdir -p $(@D) && ln -sf ../cargo-deny/bin/cargo-deny $@; } \
-		|| cargo install --locked --root $(TOOLS) cargo-deny
 
 bench: images caddy ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
 	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client perf:linux-perf
 	examples/images/build.sh openjdk gunicorn
 	cargo build --locked --profile release-lto $(BINARIES)
-	target/release-lto/dray-bench
+	$(AS_ROOT) target/release-lto/dray-bench
 	$(MAKE) replay
 
 replay: ## the balancer on traces of real clusters (TRACES=DIRECTORY), and the time of a round with 5,000 nodes

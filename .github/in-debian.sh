@@ -1,6 +1,6 @@
 #!/bin/bash
-# Runs a command as root in a privileged Debian 12 container. The tests download from the host's Debian mirror, and the
-# packages must link against Debian 12's libc, but GitHub's runners have Ubuntu.
+# Runs a command as root in a privileged Debian 12 container. The packages must link against Debian 12's libc, but
+# GitHub's runners have Ubuntu.
 # usage: in-debian.sh COMMAND [ARGUMENT]...
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Prepares a Debian 12 machine for building Dray and running it from the source tree. Idempotent.
+# Prepares a Debian or Ubuntu machine for building Dray and running it from the source tree. Idempotent.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -8,7 +8,7 @@ readonly here
 # Runtime: networking and the firewall, the probes, backups, and tools to download and unpack CRIU from a newer Debian release.
 readonly running_packages=(
     iproute2 busybox-static perl-base
-    ca-certificates debian-archive-keyring xz-utils zstd util-linux
+    ca-certificates debian-archive-keyring debootstrap xz-utils zstd util-linux
     e2fsprogs nftables tini restic
 )
 # Build: Rust's linker, C dependencies and protobuf; the compiler of the BPF programs, and what libbpf needs.
@@ -25,11 +25,12 @@ usage() {
     cat <<EOF
 usage: ${0##*/} [--check | --packages]
 
-Prepares this machine (Debian 12, as root) for Dray:
+Prepares this machine (Debian 12 or 13, or Ubuntu 24.04) for Dray, as root or through sudo:
   * installs missing packages: ${running_packages[*]} ${building_packages[*]}
   * installs at /opt/dray/criu/criu a CRIU that can dump and restore an open TCP connection on this kernel:
     the tested build in host/criu-packages.txt, or else, with a warning, the system's or a newer Debian release's
     (the host's package sources are not changed).
+    DRAY_DEBIAN_MIRROR=URL replaces the Debian mirror, which is the host's, or else debootstrap's default.
     DRAY_CRIU_ARCHIVES="URL..." replaces the Debian archives that are asked for the tested build
   * raises fs.pipe-max-size to $pipe_max_size
   * reports missing kernel features and their effects
@@ -60,9 +61,9 @@ ensure_packages() {
         return
     fi
     say packages "installing ${missing[*]}"
-    export DEBIAN_FRONTEND=noninteractive
+    export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
     {
-        apt-get -qq update && apt-get -qq --yes --no-install-recommends install "${missing[@]}"
+        apt-get -qq update && apt-get -qq --yes --no-install-recommends -o DPkg::Lock::Timeout=600 install "${missing[@]}"
     } >"$work/packages.log" 2>&1 || { tail -n 5 "$work/packages.log"; problem "failed to install ${missing[*]}"; }
 }
 
@@ -80,7 +81,7 @@ check_rust() {
     local version
     if ! version=$(cargo --version 2>/dev/null | awk '{ print $2 }') || [[ -z $version ]]; then
         note "no cargo in PATH: building needs Rust $minimum_rust or newer; running does not"
-    elif [[ $(printf '%s\n%s\n' "$minimum_rust" "$version" | sort -V | head -n 1) != "$minimum_rust" ]]; then
+    elif ! is_at_least "$version" "$minimum_rust"; then
         note "cargo $version is too old: building needs Rust $minimum_rust or newer; running does not"
     else
         say rust "$version"
@@ -113,12 +114,12 @@ check_pipe_size() {
 }
 
 check_machine() {
-    [[ $EUID -eq 0 ]] || { echo "${0##*/}: must run as root" >&2; exit 2; }
     local id version
     id=$(. /etc/os-release && echo "${ID-}")
     version=$(. /etc/os-release && echo "${VERSION_ID-}")
     say machine "$id $version, Linux $(uname -r), $(uname -m), $(nproc) CPUs"
-    [[ $id == debian && $version == 12 ]] || note "this script targets Debian 12; packages may differ on other systems"
+    [[ "$id $version" =~ ^(debian 1[23]|ubuntu 24.04)$ ]] ||
+        note "this script targets Debian 12 and 13, and Ubuntu 24.04; packages may differ on other systems"
 }
 
 # Runs all steps. $mode is "ensure" or "check".
@@ -149,6 +150,12 @@ for option; do
     *) usage >&2 && exit 2 ;;
     esac
 done
+check_platform
+command -v apt-get >/dev/null || problem "no apt-get: this script needs Debian or Ubuntu"
+((problems == 0)) || exit 1
+# With a terminal as its input, sudo would put that into raw mode, and garble the compiler's output.
+((EUID == 0)) || exec "$here/host/as-root.sh" "$here/setup-host.sh" "$@" </dev/null
+
 packages=("${running_packages[@]}" "${building_packages[@]}")
 work=$(mktemp -d /var/tmp/dray-setup.XXXXXX)
 trap 'rm -rf "$work"' EXIT

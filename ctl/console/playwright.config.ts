@@ -1,5 +1,10 @@
 // tests/e2e/tests/e2e/console.rs starts a cluster for each file of tests, and runs it.
+import { existsSync } from "node:fs";
+import { resolve } from "node:path";
 import { defineConfig } from "@playwright/test";
+
+// On Ubuntu, `make console-tools` unpacks Debian's Chromium.
+const unpacked = resolve("../../target/tools/bin/chromium");
 
 export default defineConfig({
   testDir: "test",
@@ -14,6 +19,6 @@ export default defineConfig({
     viewport: { width: 1360, height: 860 },
     screenshot: "only-on-failure",
     ignoreHTTPSErrors: true,
-    launchOptions: { executablePath: "/usr/bin/chromium", args: ["--disable-gpu"] },
+    launchOptions: { executablePath: existsSync(unpacked) ? unpacked : "/usr/bin/chromium", args: ["--disable-gpu"] },
   },
 });

@@ -16,6 +16,7 @@ busybox|busybox-static|the check of CRIU
 perl|perl-base|the check of the kernel'
 
 say machine "$(. /etc/os-release && echo "${PRETTY_NAME-unknown}"), $(uname -m), $(nproc) CPUs"
+check_platform
 [[ -d /run/systemd/system ]] || problem "systemd isn't running: Dray's services can't start"
 while IFS='|' read -r program package purpose; do
     command -v "$program" >/dev/null || problem "no $program, for $purpose: install the package $package"

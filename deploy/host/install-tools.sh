@@ -8,6 +8,8 @@ for tool in "$@"; do
     command -v "${tool%:*}" >/dev/null || missing+=("${tool#*:}")
 done
 ((${#missing[@]})) || exit 0
+# With a terminal as its input, sudo would put that into raw mode, and garble the compiler's output.
+((EUID == 0)) || exec "${0%/*}/as-root.sh" "$0" "$@" </dev/null
 echo "installing: ${missing[*]}"
 
 # Debian's packages start and enable their services. A runtime mask prevents the start, and ends at the next boot.
@@ -27,4 +29,8 @@ if ((${#units[@]})); then
     systemctl --quiet mask --runtime "${units[@]}"
     trap 'systemctl --quiet unmask --runtime "${units[@]}"; systemctl --quiet disable --now "${units[@]}"' EXIT
 fi
-DEBIAN_FRONTEND=noninteractive apt-get -qq --yes --no-install-recommends install "${missing[@]}" >/dev/null
+
+# A new machine may have no package lists yet, or be installing its updates. Ubuntu's needrestart would restart services.
+export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+install=(apt-get -qq --yes --no-install-recommends -o DPkg::Lock::Timeout=600 install "${missing[@]}")
+"${install[@]}" &>/dev/null || { apt-get -qq update && "${install[@]}" >/dev/null; }

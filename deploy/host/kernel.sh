@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Reports missing kernel features that Dray uses, and the effect of each. Sourced by setup-host.sh and doctor.sh.
+# Reports missing kernel features that Dray uses, and the effect of each. Sourced by preflight.sh, setup-host.sh and doctor.sh.
 # Changes nothing: every probe runs in temporary namespaces.
 
 problems=0
@@ -8,6 +8,15 @@ note() { say note "$1"; }
 problem() {
     say PROBLEM "$1"
     problems=$((problems + 1))
+}
+
+# Succeeds if version $1 is $2 or newer.
+is_at_least() { printf '%s\n' "$2" "$1" | sort --version-sort --check=quiet; }
+
+# Needs neither root nor packages.
+check_platform() {
+    [[ $(uname -m) == x86_64 ]] || problem "the architecture is $(uname -m), and Dray needs x86-64"
+    is_at_least "$(uname -r)" 6.1 || problem "the kernel is $(uname -r), and Dray needs Linux 6.1 or newer"
 }
 
 in_namespaces() { unshare --net --mount bash -euc "$1" >/dev/null 2>&1; }

@@ -4,7 +4,8 @@ set -euo pipefail
 . deploy/host/apt.sh
 
 root=$1
-[[ ! -e $root/complete ]] || exit 0
+# After a run through sudo, the files belong to the user, and these programs insist on root.
+[[ ! -O $root/complete ]] || exit 0
 rm -rf "$root"
 mkdir -p "$root"/{usr/{bin,sbin,lib,lib64},dev,proc,sys,run,tmp,var}
 ln -s usr/{bin,sbin,lib,lib64} "$root"

@@ -1,0 +1,17 @@
+"""Installs a package of conda-forge on a machine without micromamba, with the conda project's library py-rattler.
+
+usage: install-conda-package.py PACKAGE PREFIX
+"""
+
+import asyncio
+import sys
+
+from rattler import VirtualPackage, install, solve
+
+
+async def main(package, prefix):
+    records = await solve(["conda-forge"], [package], virtual_packages=VirtualPackage.detect())
+    await install(records, prefix, show_progress=False)
+
+
+asyncio.run(main(*sys.argv[1:]))
