@@ -33,6 +33,7 @@ jobs:
           - test-vm TIER=kernel
           - test-vm TIER=cluster
           - test-vm TIER=reboot
+          - test-stock QUICK=1
           - check-macos
           - advisories
     steps:
