@@ -35,6 +35,9 @@ from_conda = command -v $(1) >/dev/null \
 # Where the traces for `make replay` are. They are not part of the repository.
 TRACES ?= ../shared/traces
 
+# The protos as they were last released. They are a copy, so that `make lint` needs neither tags nor history.
+RELEASED_PROTOS := tests/formats/protos
+
 BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e -p dray-load
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
@@ -43,7 +46,7 @@ DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-d
 overlap = $(MAKE) --jobs $(1) || $(MAKE) $(1)
 
 .PHONY: packages crates test-stock demo-binaries demo-files test-binaries test-files test-unit
-.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all test-criu campaigns test-api test-upgrade test-vm programs lint lint-docs check check-macos bench replay book clean
+.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all test-criu campaigns test-api test-upgrade test-vm programs lint record-protos lint-docs check check-macos bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -174,9 +177,16 @@ lint: console ## formatting, spelling, retired words, protos, TypeScript and cli
 	typos
 	$(INSTALL_BUF)
 	buf lint proto
+	buf breaking proto --against $(RELEASED_PROTOS)
 	cd ctl/console && npm run --silent check
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
+
+record-protos: ## at a release, record the protos that `make lint` compares later ones with
+	rm -rf $(RELEASED_PROTOS)
+	mkdir $(RELEASED_PROTOS)
+	cp -r proto/dray $(RELEASED_PROTOS)
+	find $(RELEASED_PROTOS) -name '*.proto' -exec sed -i -e '\|^ *//|d' -e '/^$$/d' {} +
 
 lint-docs: ## rustdoc, with warnings denied
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' cargo doc --locked --workspace --no-deps --document-private-items

@@ -13,3 +13,7 @@ lint:
     # Schedulers relay users' requests to agents unchanged.
     RPC_REQUEST_STANDARD_NAME: [dray/internal]
     COMMENTS: [dray/internal]
+# `make lint` also compares the protos with tests/formats/protos. That includes the internal ones, which daemons of different releases
+# exchange during an upgrade.
+breaking:
+  use: [FILE]
