@@ -33,7 +33,7 @@ use crate::protocol::RequestError;
 use crate::protocol::{RestoreParams, ShimRequest};
 use crate::rootfs::create_dir;
 use crate::shim_binary::ShimBinary;
-use crate::state::{ShimState, read_state};
+use crate::state::{ShimState, UnsupportedShim, read_state};
 
 /// The file in a container's directory that receives the stderr of the container's shim.
 const SHIM_LOG: &str = "shim.log";
@@ -80,6 +80,9 @@ pub enum AdoptError {
     /// The container's shim may be alive but does not respond.
     #[error(transparent)]
     Request(#[from] RequestError),
+    /// The container's shim is alive, and belongs to a release that this one can't control.
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedShim),
 }
 
 impl Runtime {
@@ -185,11 +188,15 @@ impl Runtime {
     /// Reconnects to an existing container, which a previous agent process may have created.
     ///
     /// # Errors
-    /// Fails if the persisted state is unreadable, or the shim is alive but does not respond.
+    /// Fails if the persisted state is unreadable, or the shim is alive but does not respond or
+    /// uses an unsupported protocol version. The container is left as it is.
     pub fn adopt(&self, instance: &InstanceId) -> Result<Adopted, AdoptError> {
         let container = self.container(instance);
         match container.status() {
-            Ok(state) => Ok(Adopted::Live(container, Box::new(state))),
+            Ok(state) => {
+                state.check_protocol()?;
+                Ok(Adopted::Live(container, Box::new(state)))
+            }
             Err(RequestError::Connect { .. }) => {
                 Ok(Adopted::Dead(self.last_state(instance)?.map(Box::new)))
             }
@@ -284,5 +291,45 @@ impl Runtime {
         // Dropping the handle neither kills nor reaps the shim. `delete` reaps it by pidfd, or the
         // host's init does if the agent exits.
         child.map(drop).context("start the container's shim")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use dray_linux::process::wait_readable;
+
+    use super::*;
+    use crate::protocol::ShimReply;
+    use crate::state::ProcessId;
+
+    #[test]
+    fn shim_of_a_newer_release_is_only_asked_for_its_status() {
+        let dir = tempfile::tempdir().unwrap();
+        let runtime = Runtime::new(dir.path(), dir.path()).unwrap();
+        let instance = InstanceId::new("web-0@1").unwrap();
+        let run_dir = runtime.instance_run_dir(&instance);
+        fs::create_dir(&run_dir).unwrap();
+        let listener = channel::listen_in(&run_dir).unwrap();
+
+        let mut state = ShimState::new(instance.clone(), ProcessId { pid: 1, start_ticks: 1 });
+        state.protocol += 1;
+        let newer = state.protocol;
+        let shim = std::thread::spawn(move || {
+            let timeout = Duration::from_secs(30);
+            assert!(wait_readable(&listener, timeout).unwrap());
+            let peer = channel::accept(&listener).unwrap().unwrap();
+            assert!(wait_readable(&peer, timeout).unwrap());
+            assert_eq!(peer.receive::<ShimRequest>().unwrap(), Some(ShimRequest::Status));
+            peer.send(&ShimReply::Done { state: Box::new(state) }).unwrap();
+            listener
+        });
+
+        let error = runtime.adopt(&instance).unwrap_err();
+        assert!(matches!(error, AdoptError::Unsupported(shim) if shim.found == newer), "{error}");
+
+        let listener = shim.join().unwrap();
+        assert!(channel::accept(&listener).unwrap().is_none());
     }
 }

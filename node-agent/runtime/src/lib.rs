@@ -79,7 +79,7 @@ pub use spec::{
 };
 pub use state::{
     ContainerExit, ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook, STATE_FILE,
-    ShimState,
+    ShimState, UnsupportedShim,
 };
 pub use sys::{limit_malloc_arenas, trim_heap};
 pub use terminal::TerminalSize;

@@ -3,6 +3,10 @@
 //!
 //! A connection carries one request and its reply. After [`ShimRequest::Subscribe`] the shim sends
 //! [`ShimEvent`]s instead, until either side closes the connection.
+//!
+//! A shim outlives upgrades of the agent, so it reports its version in [`ShimState::protocol`].
+//! [`ShimRequest::Status`] and [`ShimRequest::Lease`] must work in every version: the first finds
+//! out the version, and without the second a leased container is frozen.
 
 use std::io;
 use std::path::PathBuf;

@@ -27,6 +27,23 @@ use crate::id::InstanceId;
 /// The file name of a container's persisted state.
 pub const STATE_FILE: &str = "state.json";
 
+/// The version of the shim's protocol in this release. It also covers the files that the agent and
+/// the shim share, `spec.json` and `state.json`.
+const SHIM_PROTOCOL: u32 = 1;
+/// The oldest version of the shim's protocol. Every 1.x agent must support it.
+const FIRST_SHIM_PROTOCOL: u32 = 1;
+
+/// A container's shim uses a version of the protocol that this agent doesn't support.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the container's shim uses protocol version {found}, but this agent supports only versions \
+     {FIRST_SHIM_PROTOCOL} to {SHIM_PROTOCOL}; the container keeps running unmanaged until you \
+     install the release that started it, or delete its task"
+)]
+pub struct UnsupportedShim {
+    pub found: u32,
+}
+
 /// The lifecycle phase of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -117,6 +134,9 @@ pub enum MountBacking {
 /// A container's state, as stored in `state.json` and returned by the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShimState {
+    /// The version of the protocol that the shim uses.
+    #[serde(default = "first_protocol")]
+    pub protocol: u32,
     pub instance: InstanceId,
     pub shim: ProcessId,
     pub phase: ContainerPhase,
@@ -155,6 +175,7 @@ impl ShimState {
     #[must_use]
     pub fn new(instance: InstanceId, shim: ProcessId) -> Self {
         Self {
+            protocol: SHIM_PROTOCOL,
             instance,
             shim,
             phase: ContainerPhase::Empty,
@@ -172,6 +193,22 @@ impl ShimState {
             exit: None,
         }
     }
+
+    /// Checks that this agent can control the shim that reported this state.
+    ///
+    /// # Errors
+    /// Fails if the shim uses an unsupported version of the protocol.
+    pub fn check_protocol(&self) -> Result<(), UnsupportedShim> {
+        if (FIRST_SHIM_PROTOCOL..=SHIM_PROTOCOL).contains(&self.protocol) {
+            Ok(())
+        } else {
+            Err(UnsupportedShim { found: self.protocol })
+        }
+    }
+}
+
+fn first_protocol() -> u32 {
+    FIRST_SHIM_PROTOCOL
 }
 
 /// Reads a container's persisted state, preferring the final state in `instance_dir` over the one

@@ -15,6 +15,9 @@ use crate::machine::Machine;
 /// Delay before retrying a request to an unresponsive shim (a container's parent process). Balances
 /// how soon a recovered shim is noticed against the attempts on a stuck one.
 const SHIM_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often to check whether a shim with an unsupported protocol version has exited. Each check
+/// logs a warning.
+const UNSUPPORTED_SHIM_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Converts the name of a task instance or of one of its containers to the container runtime's ID.
 pub(crate) fn runtime_id(id: &impl ContainerName) -> dray_runtime::InstanceId {
@@ -63,8 +66,8 @@ impl Machine {
     }
 }
 
-/// Reconnects to a container's shim. May never return: retries until the shim responds or is
-/// confirmed dead.
+/// Reconnects to a container's shim. May never return: retries until the shim responds in a
+/// supported protocol version or is confirmed dead.
 pub(crate) async fn reconnect_to_shim(
     machine: &Machine,
     id: &impl ContainerName,
@@ -75,6 +78,12 @@ pub(crate) async fn reconnect_to_shim(
         let error = match found {
             Ok(Ok(adopted)) => return Ok(adopted),
             Ok(Err(AdoptError::State(error))) => return Err(error),
+            // An error would make the caller fail the task, which kills the container.
+            Ok(Err(AdoptError::Unsupported(error))) => {
+                tracing::warn!(instance = %id, "{error}");
+                tokio::time::sleep(UNSUPPORTED_SHIM_RETRY_DELAY).await;
+                continue;
+            }
             Ok(Err(AdoptError::Request(error))) => error.into(),
             Err(error) => error,
         };

@@ -15,7 +15,7 @@ use dray_host::clock::unix_ms;
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
-use dray_runtime::{Adopted, Container, ContainerPhase, RestoreHook, ShimState};
+use dray_runtime::{Adopted, Container, ContainerPhase, RestoreHook, ShimState, UnsupportedShim};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -135,8 +135,17 @@ async fn adopt_from_shims(
         }
         Ok(Ok((Adopted::Dead(state), _))) => exited_instance(state.as_deref()),
         Ok(Err(error)) => failed_instance(format!("{error:#}")),
-        Err(_timeout) => inspect_again_later(context, id),
+        Err(_timeout) => Instance {
+            message: unsupported_shim(machine, id).map(|why| why.to_string()).unwrap_or_default(),
+            ..inspect_again_later(context, id)
+        },
     }
+}
+
+/// Finds a container of the task whose shim has recorded an unsupported protocol version.
+fn unsupported_shim(machine: &Machine, id: &InstanceId) -> Option<UnsupportedShim> {
+    let members = active_containers(machine, id).ok()?;
+    members.iter().find_map(|member| machine.last_state(member).ok()??.check_protocol().err())
 }
 
 /// The states of a task's unfinished sidecars and init containers. An entry is `None` if the
