@@ -9,13 +9,14 @@ use dray_linux::error::OsContext as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Reads and parses a JSON file. Returns `None` if the file doesn't exist.
+/// Reads and parses a JSON file. Returns `None` if the file doesn't exist. An unknown key is an
+/// error.
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         read => {
             let bytes = read.path_context("read", path)?;
-            Ok(Some(serde_json::from_slice(&bytes).path_context("parse", path)?))
+            Ok(Some(dray_model::stored::from_slice(&bytes).path_context("parse", path)?))
         }
     }
 }

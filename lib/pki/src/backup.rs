@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::authority::ClusterKey;
 
 const MAGIC: &[u8] = b"dray-backup 1\n";
+/// What [`MAGIC`] starts with in every version of the format.
+const MAGIC_PREFIX: &[u8] = b"dray-backup ";
 
 /// What a backup contains.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +49,8 @@ struct Header {
 pub enum BackupError {
     #[error("the file is not a backup of a cluster's state, or its beginning is damaged")]
     NotABackup,
+    #[error("the backup has an unsupported format; restore it with the release that wrote it")]
+    UnsupportedFormat,
     #[error(
         "the backup of cluster {0} was encrypted with another key; use the newest cluster.key of \
          that cluster"
@@ -91,6 +95,10 @@ impl ClusterKey {
     /// # Errors
     /// Fails if the file has another key, or if any byte of it has changed.
     pub fn open_backup<'a>(&self, file: &'a mut [u8]) -> Result<(Summary, &'a [u8]), BackupError> {
+        if file.starts_with(MAGIC_PREFIX) && !file.starts_with(MAGIC) {
+            return Err(BackupError::UnsupportedFormat);
+        }
+
         let line = file
             .strip_prefix(MAGIC)
             .and_then(|rest| rest.split_inclusive(|byte| *byte == b'\n').next());
@@ -142,6 +150,9 @@ mod tests {
         assert_eq!(key.open_backup(&mut newer.clone()), Err(BackupError::WrongKey(cluster)));
         assert_eq!(rotated.open_backup(&mut file.clone()), Ok((summary, &b"password"[..])));
         assert_eq!(other.open_backup(&mut file.clone()), Err(BackupError::WrongKey(cluster)));
+
+        let mut next_format = b"dray-backup 2\n{}\n".to_vec();
+        assert_eq!(key.open_backup(&mut next_format), Err(BackupError::UnsupportedFormat));
 
         for at in 0..file.len() {
             let mut flipped = file.clone();

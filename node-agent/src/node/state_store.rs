@@ -67,12 +67,6 @@ struct AssignmentFile {
     assignment: Arc<Assignment>,
 }
 
-/// The part of `last-assignment.json` that an agent needs to start.
-#[derive(Deserialize)]
-struct PositionOnly {
-    position: Option<LogPosition>,
-}
-
 impl StateStore {
     /// Opens the node's state directories. The run directory must already exist.
     pub(crate) fn open(config: &Config) -> Result<StateStore> {
@@ -108,8 +102,7 @@ impl StateStore {
         };
 
         // The log position must survive a reboot, and the copy on disk may lag behind.
-        let synced_position =
-            read_json::<PositionOnly>(&self.synced_path())?.and_then(|file| file.position);
+        let synced_position = self.read_synced()?.and_then(|synced| synced.position);
         let position = LogPosition::latest([synced_position, assignment.position]);
         Ok(PersistedState {
             membership,
@@ -289,5 +282,17 @@ mod tests {
         let persisted = open_store(dir.path());
         std::fs::write(persisted.membership_path(), b"{\"place\":").unwrap();
         assert!(persisted.read().is_err());
+    }
+
+    #[test]
+    fn assignment_of_a_newer_release_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open_store(dir.path());
+        let mut newer = serde_json::to_value(Assignment::default()).unwrap();
+        newer["novelty"] = true.into();
+        write_json(&store.synced_path(), &newer).unwrap();
+
+        let error = format!("{:#}", store.read().unwrap_err());
+        assert!(error.contains("unknown key novelty"), "{error}");
     }
 }

@@ -135,7 +135,7 @@ pub(crate) fn unpack_round(
 fn read_metadata(reader: ArchiveReader) -> Result<TaskMetadata> {
     let mut json = Vec::new();
     reader.take(METADATA_BYTES_MAX).read_to_end(&mut json)?;
-    serde_json::from_slice(&json)
+    dray_model::stored::from_slice(&json)
         .with_context(|| "failed to parse the task metadata from the source")
 }
 

@@ -46,6 +46,7 @@ pub mod secret;
 pub mod selector;
 pub mod signal;
 pub mod spec;
+pub mod stored;
 pub mod task;
 mod text;
 pub mod update;

@@ -1,6 +1,8 @@
 //! Encodes Raft commands, their results and the replicated state as one version byte followed by
 //! JSON. The state's JSON is compressed, because every scheduler keeps its last snapshot in memory.
 //! No other module depends on the format.
+//!
+//! An unknown key is an error. A scheduler that dropped it would diverge from those that know it.
 
 use std::io::{self, BufWriter};
 
@@ -12,9 +14,8 @@ use crate::hash::digest_of;
 use crate::outcome::OpResult;
 use crate::state::{State, StateTables};
 
-/// The encoding version of Raft log entries and snapshots. Increment it whenever the shape of
-/// encoded data changes. Adding an optional field that is omitted at its default value doesn't
-/// count as a change.
+/// The encoding version of Raft log entries and snapshots. It is the same in all 1.x releases,
+/// where a new field needs a new cluster version instead.
 pub const VERSION: u8 = 9;
 
 /// zstd's fastest regular level. The state's JSON is so repetitive that this is enough.
@@ -28,7 +29,10 @@ pub enum DecodeError {
     #[error("failed to decode {what}: input is empty")]
     Empty { what: &'static str },
     /// The data was written with a different encoding version.
-    #[error("failed to decode {what}: unsupported encoding version {version} (expected {VERSION})")]
+    #[error(
+        "failed to decode {what}: unsupported encoding version {version} (expected {VERSION}); run \
+         the release that wrote it"
+    )]
     Version { what: &'static str, version: u8 },
     /// The JSON is malformed or doesn't match the expected type.
     #[error("failed to decode {what}")]
@@ -152,5 +156,32 @@ fn strip_version<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], De
 }
 
 fn parse<T: DeserializeOwned>(what: &'static str, json: &[u8]) -> Result<T, DecodeError> {
-    serde_json::from_slice(json).map_err(|cause| DecodeError::Shape { what, cause })
+    dray_model::stored::from_slice(json).map_err(|cause| DecodeError::Shape { what, cause })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Op;
+    use crate::testing::cluster;
+
+    fn with_unknown_key(value: &impl Serialize) -> Vec<u8> {
+        let mut json = serde_json::to_value(value).unwrap();
+        json["novelty"] = true.into();
+        serde_json::to_vec(&json).unwrap()
+    }
+
+    #[test]
+    fn unknown_key_is_refused() {
+        let command = with_unknown_key(&Command::new(1, Op::TakeSnapshot));
+        let state = with_unknown_key(cluster(1).tables());
+        let state = zstd::encode_all(state.as_slice(), COMPRESSION_LEVEL).unwrap();
+
+        for error in [
+            decode_command(&[vec![VERSION], command].concat()).unwrap_err(),
+            decode_state(&[vec![VERSION], state].concat()).unwrap_err(),
+        ] {
+            assert!(format!("{error:?}").contains("unknown key novelty"), "{error:?}");
+        }
+    }
 }

@@ -42,6 +42,7 @@ pub const SHARED_PIDS_KEY: &str = "shared-pids";
 
 /// Metadata stored with CRIU's images: the resources that a restore must provide or reacquire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DumpManifest {
     format: u32,
     /// Inode numbers of the container's stdio pipes.

@@ -292,7 +292,7 @@ impl CheckpointChain {
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8], section: &str) -> Result<T> {
-    serde_json::from_slice(json)
+    dray_model::stored::from_slice(json)
         .with_context(|| format!("failed to parse the checkpoint {section}"))
 }
 

@@ -765,25 +765,8 @@ fn namespace(args: &ScriptArgs<'_>) -> Op {
 }
 
 fn manifest(args: &ScriptArgs<'_>) -> Op {
-    let written: Value = serde_json::from_str(&args.rest(2)).unwrap();
-    let spec = serde_json::from_value(written.clone()).unwrap();
-    assert_keys_kept(&written, &serde_json::to_value(&spec).unwrap());
-
+    let spec = dray_model::stored::from_slice(args.rest(2).as_bytes()).unwrap();
     Op::ApplyWorkload { name: args.at(1).parse().unwrap(), labels: Labels::new(), spec }
-}
-
-/// The model ignores unknown keys, so a script would otherwise survive the renaming of a field.
-fn assert_keys_kept(written: &Value, stored: &Value) {
-    if let Some(fields) = written.as_object() {
-        for (key, value) in fields {
-            let kept = stored.get(key).unwrap_or_else(|| panic!("the spec ignores the key {key}"));
-            assert_keys_kept(value, kept);
-        }
-    }
-
-    for (index, item) in written.as_array().into_iter().flatten().enumerate() {
-        assert_keys_kept(item, &stored[index]);
-    }
 }
 
 /// Builds the volume specs. The first volume is named `data`; the others are named after their
