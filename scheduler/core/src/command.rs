@@ -690,6 +690,9 @@ impl Op {
     }
 
     /// The minimum cluster version at which this operation may be appended to the Raft log.
+    ///
+    /// An operation needs the version that added its variant, and that of each newer field or enum
+    /// value that it carries. An older scheduler stops at an entry that it can't fully decode.
     pub fn min_version(&self) -> ClusterVersion {
         let own = if matches!(self, Op::TestNextVersion) {
             ClusterVersion::TEST_NEXT
