@@ -164,4 +164,31 @@ mod tests {
             );
         }
     }
+
+    /// The sample's key was made for it, and protects nothing else.
+    #[test]
+    fn recorded_backups_are_read() {
+        let summary = Summary {
+            cluster: ClusterId(7),
+            index: 1,
+            created_ms: 2,
+            release: "3".into(),
+            nodes: 4,
+            workloads: 5,
+            tasks: 6,
+        };
+        let record = |dir: &std::path::Path| {
+            let key = ClusterKey::generate().unwrap();
+            let file = key.seal_backup(summary.clone(), b"snapshot".to_vec()).unwrap();
+            std::fs::write(dir.join("test-only.key"), key.text()).unwrap();
+            std::fs::write(dir.join("backup"), file).unwrap();
+        };
+
+        for sample in dray_samples::recorded("backup", record) {
+            let key = std::fs::read_to_string(sample.join("test-only.key")).unwrap();
+            let key = ClusterKey::parse(&key).unwrap();
+            let mut file = std::fs::read(sample.join("backup")).unwrap();
+            assert_eq!(key.open_backup(&mut file), Ok((summary.clone(), &b"snapshot"[..])));
+        }
+    }
 }

@@ -67,4 +67,12 @@ mod tests {
 
         assert_eq!(fs::read_to_string(&file).unwrap(), "9\n");
     }
+
+    #[test]
+    fn accepts_recorded_directories() {
+        for sample in dray_samples::recorded("agent-format", |dir| ensure_supported(dir).unwrap()) {
+            assert!(sample.join("format").exists());
+            ensure_supported(&sample).unwrap();
+        }
+    }
 }

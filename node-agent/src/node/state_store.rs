@@ -295,4 +295,33 @@ mod tests {
         let error = format!("{:#}", store.read().unwrap_err());
         assert!(error.contains("unknown key novelty"), "{error}");
     }
+
+    #[test]
+    fn recorded_directories_are_read() {
+        let open = |dir: &Path| StateStore {
+            dir: dir.into(),
+            run_dir: dir.into(),
+            boot_id: "boot".into(),
+            synced: Mutex::default(),
+        };
+        let task = serde_json::json!({
+            "task": "web-0", "epoch": 1, "revision": 1, "ip": "10.88.0.2",
+            "template": { "containers": [{ "name": "web", "image": "nginx:1" }] },
+            "devices": { "first": 1, "count": 1 },
+            "desired": "Run", "on_node_loss": "restart", "lease_ms": 0, "restarts": 0,
+            "volumes": [], "finished": false, "network": { "egress": "all" },
+        });
+        let tasks = serde_json::from_value(serde_json::json!({ "web-0": task })).unwrap();
+        let assignment = Arc::new(Assignment { tasks, ..Assignment::default() });
+        let state = PersistedState { assignment, ..sample_state() };
+        let record = |dir: &Path| {
+            open(dir).write(&state).unwrap();
+            open(dir).write_synced(&state.assignment).unwrap();
+        };
+
+        for sample in dray_samples::recorded("agent-state", record) {
+            assert_eq!(open(&sample).read().unwrap(), state);
+            assert_eq!(open(&sample).read_synced().unwrap().as_ref(), Some(&*state.assignment));
+        }
+    }
 }

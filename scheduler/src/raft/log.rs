@@ -451,4 +451,25 @@ mod tests {
         let error = RaftLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("record 1"), "{error}");
     }
+
+    #[test]
+    fn recorded_directories_are_read() {
+        let record = |directory: &Path| {
+            let (mut log, _) = RaftLog::open(directory).unwrap();
+            let snapshot = Some(Arc::new(b"snapshot".to_vec()));
+            log.save(Persist { snapshot, ..append(entries([5], b'a'), Some(b"old")) }).unwrap();
+            log.save(append(entries([6], b'b'), Some(b"new"))).unwrap();
+            std::fs::remove_file(directory.join("lock")).unwrap();
+        };
+
+        for sample in dray_samples::recorded("scheduler-directory", record) {
+            let directory = tempfile::tempdir().unwrap();
+            dray_samples::copy(&sample, directory.path());
+
+            let (_, recovered) = RaftLog::open(directory.path()).unwrap();
+            assert_eq!(recovered.snapshot.unwrap(), b"snapshot");
+            assert_eq!(recovered.entries, [vec![b'a'; 50], vec![b'b'; 50]]);
+            assert_eq!(recovered.hard_state.unwrap(), b"new");
+        }
+    }
 }

@@ -125,6 +125,26 @@ fn checkpoint_round_trips() {
 }
 
 #[test]
+fn recorded_checkpoints_are_read() {
+    let runs = vec![PageRun { first: 3, count: 1 }];
+    let data = Bytes::from(vec![7_u8; 4096]);
+    let pages = MigratePages { process: 1, runs, data, coding: 0, checksum: 7 };
+    let messages = [Message::Pages(pages), Message::End(MigrateEnd { bytes: 4096 })]
+        .map(|message| MigrateRequest { message: Some(message) });
+    let record = |dir: &Path| {
+        write(&dir.join("checkpoint"), &header(None), None, &messages);
+    };
+
+    for sample in dray_samples::recorded("checkpoint", record) {
+        let paths = [sample.join("checkpoint")];
+        assert_eq!(replayed(&paths).unwrap(), messages);
+
+        let chain = CheckpointChain::open(&paths).unwrap();
+        assert_eq!((chain.header(), chain.trailer()), (&header(None), &TRAILER));
+    }
+}
+
+#[test]
 fn base_whose_index_names_missing_blocks_is_refused() {
     for depth in [0, 1, u32::MAX] {
         let dir = tempfile::tempdir().unwrap();

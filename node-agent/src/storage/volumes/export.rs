@@ -85,11 +85,14 @@ fn send(
     let mut out = chunk_writer(to, |data| Ok(Chunk { data }));
 
     // The header, and then the snapshot.
-    let names = dirs.keys().cloned().collect::<Vec<_>>().join("\n");
-    let length = u16::try_from(names.len()).context("too many volumes for one archive")?;
-    out.write_all(&[&MAGIC[..], &length.to_le_bytes(), names.as_bytes()].concat())?;
-
+    write_header(&mut out, &dirs.keys().cloned().collect::<Vec<_>>())?;
     snapshotter.send(&mut out, &|| !to.is_closed())
+}
+
+fn write_header(out: &mut impl Write, names: &[String]) -> Result<()> {
+    let names = names.join("\n");
+    let length = u16::try_from(names.len()).context("too many volumes for one archive")?;
+    Ok(out.write_all(&[&MAGIC[..], &length.to_le_bytes(), names.as_bytes()].concat())?)
 }
 
 /// Waits until the volumes' task is neither migrated nor checkpointed, because those freeze its
@@ -303,4 +306,54 @@ fn unpack(
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use dray_image::DiskReserve;
+
+    use super::super::snapshot::SnapshotInput;
+    use super::*;
+
+    /// One block. A real filesystem would make the sample large.
+    const IMAGE: [u8; 4096] = [b'v'; 4096];
+
+    fn record_archive(dir: &Path) {
+        let scratch = tempfile::tempdir().unwrap();
+        let image = scratch.path().join("image");
+        fs::write(&image, IMAGE).unwrap();
+        let input = SnapshotInput { image, files: scratch.path().join("files"), source: None };
+        let disk = DiskReserve { dir: scratch.path().into(), bytes: 0 };
+
+        let mut archive = Vec::new();
+        write_header(&mut archive, &["data".to_owned()]).unwrap();
+        Snapshotter::open(vec![input], &disk).unwrap().send(&mut archive, &|| true).unwrap();
+        fs::write(dir.join("archive"), archive).unwrap();
+    }
+
+    #[test]
+    fn recorded_archives_are_read() {
+        for sample in dray_samples::recorded("volume-archive", record_archive) {
+            let archive = fs::read(sample.join("archive")).unwrap();
+            let mut stream = archive.as_slice();
+            let start = StoreVolumeStart { task: "db-0".into(), ..StoreVolumeStart::default() };
+            let ids = read_ids(&mut stream, &start).unwrap();
+            assert_eq!(ids, ["db-0/data".parse::<VolumeId>().unwrap()]);
+
+            let dir = tempfile::tempdir().unwrap();
+            let image = dir.path().join("image");
+            let mut receiver = BlockReceiver::open(&image, 1 << 20).unwrap();
+            read_snapshot(&mut stream, 1, |_, round| {
+                receiver.apply(round)?;
+                Ok(())
+            })
+            .unwrap();
+            receiver.finish().unwrap();
+
+            assert!(stream.is_empty());
+            assert_eq!(fs::read(image).unwrap(), IMAGE);
+        }
+    }
 }

@@ -43,6 +43,8 @@ pub(crate) struct Harness {
     /// The user to whom the next command is attributed.
     user: Option<String>,
     measured: balancing::SimulatedLoad,
+    /// The commands that were applied so far.
+    pub(crate) log: Vec<Command>,
 }
 
 /// A parsed script command: positional arguments and `key=value` options.
@@ -92,6 +94,7 @@ impl Harness {
             config: PlannerConfig::default(),
             user: None,
             measured: Default::default(),
+            log: Vec::new(),
         }
     }
 
@@ -229,7 +232,9 @@ impl Harness {
             precondition: None,
         };
         let index = self.state.applied() + 1;
-        apply(&mut self.state, index, &command).result
+        let result = apply(&mut self.state, index, &command).result;
+        self.log.push(command);
+        result
     }
 
     fn op(&mut self, args: &ScriptArgs<'_>) -> Op {
