@@ -38,6 +38,9 @@ TRACES ?= ../shared/traces
 # The protos as they were last released. They are a copy, so that `make lint` needs neither tags nor history.
 RELEASED_PROTOS := tests/formats/protos
 
+# The commit from whose binaries `make test-upgrade` starts: the last release, or its candidate.
+UPGRADE_FROM ?= aea4327c59d452893e74d3b1efe3cf7ed7feadd5
+
 BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e -p dray-load
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
@@ -155,9 +158,10 @@ test-api: images api-tools ## the Go example, and schemathesis against the OpenA
 	cargo build --locked $(BINARIES)
 	$(AS_ROOT) cargo test --locked -p dray-e2e --test e2e -- --ignored api::
 
-test-upgrade: images ## upgrade a running cluster to a simulated next release, under clients
+test-upgrade: images ## upgrade a running cluster from an earlier commit (UPGRADE_FROM=COMMIT), and to a simulated next release, under clients
 	cargo build --locked $(BINARIES)
-	cargo test --locked -p dray-e2e --test upgrade
+	DRAY_EARLIER_BINARIES=$$(tests/build-commit.sh $(UPGRADE_FROM)) && export DRAY_EARLIER_BINARIES \
+		&& $(AS_ROOT) cargo test --locked -p dray-e2e --test upgrade -- --test-threads 1
 
 test-vm: images caddy ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, cluster or reboot)
 	$(AS_ROOT) tests/vm/run.sh $(TIER)

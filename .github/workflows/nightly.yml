@@ -40,6 +40,8 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+          # `make test-upgrade` builds an earlier commit.
+          fetch-depth: 0
       - run: .github/in-debian.sh make ${{ matrix.targets }} DRAY_FULL_TESTS=1 PROPTEST_CASES=256
       - name: Keep the inputs that crashed a fuzz target
         if: failure() && matrix.targets == 'fuzz'

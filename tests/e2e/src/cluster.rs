@@ -119,9 +119,21 @@ pub fn with_machines(name: &str, body: impl FnOnce(&mut Cluster) -> Result<()>) 
     run(name, ClusterSize { schedulers: 3, nodes: 3 }, options, body)
 }
 
+/// Like [`with_cluster`], but starts the binaries in `dir` instead of those of this build.
+pub fn with_binaries(
+    name: &str,
+    size: ClusterSize,
+    dir: &Path,
+    body: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
+    run(name, size, NodeOptions { binaries: Some(dir), ..NodeOptions::default() }, body)
+}
+
 /// How the nodes differ from the defaults of `clusterctl local up`.
 #[derive(Debug, Clone, Copy, Default)]
 struct NodeOptions<'a> {
+    /// The directory of `clusterctl` and the daemons, unless they are those of this build.
+    binaries: Option<&'a Path>,
     disk_mib: Option<u64>,
     flags: &'a [&'a str],
     /// Unless this is set, migrations copy files for real.
@@ -225,6 +237,10 @@ impl Cluster {
             baseline: LinkBaseline::default(),
             _lock: lock,
         };
+
+        if let Some(dir) = hardware.binaries {
+            cluster.use_binaries(dir);
+        }
 
         // Clean up after an earlier run that was killed.
         cluster.down()?;
@@ -566,6 +582,16 @@ impl Cluster {
             [] => bail!("{daemon} is not running"),
             several => bail!("{daemon} has multiple processes: {several:?}"),
         }
+    }
+
+    /// Runs the `clusterctl` in `dir` from now on, which starts the daemons beside it.
+    pub fn use_binaries(&mut self, dir: &Path) {
+        self.clusterctl = dir.join("clusterctl");
+    }
+
+    /// Sets the engine of each later `clusterctl migrate` that names none.
+    pub fn use_engine(&mut self, engine: Option<&str>) {
+        self.engine = engine.map(str::to_owned);
     }
 
     /// Chooses whether the daemons that start from now on simulate the next release of Dray.

@@ -1,13 +1,15 @@
 //! Rolling upgrade of a running cluster, one machine at a time, while a client stays connected to a
 //! migrating task (`make test-upgrade`).
 //!
-//! The same binaries simulate the next release; see `dray_proto::version`.
+//! One test starts from the binaries of an earlier commit. In the other, today's binaries simulate
+//! the next release (see `dray_proto::version`), so that the cluster version rises.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::client::CounterClient;
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, with_binaries, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, redis, shell};
 use dray_e2e::wait;
 
@@ -15,15 +17,39 @@ const THREE_MACHINES: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
+fn rolling_upgrade_from_an_earlier_commit() -> Result<()> {
+    let earlier = std::env::var_os("DRAY_EARLIER_BINARIES").context("run `make test-upgrade`")?;
+    let earlier = PathBuf::from(earlier);
+    let current = built_binaries_dir()?;
+
+    with_binaries("upgrade-earlier", THREE_MACHINES, &earlier, |cluster| {
+        let client = start_load(cluster)?;
+
+        for machine in cluster.node_names() {
+            check_runs_from(cluster, &machine, &earlier)?;
+            cluster.use_binaries(&current);
+            upgrade(cluster, &machine)?;
+            check_runs_from(cluster, &machine, &current)?;
+
+            // The earlier `clusterctl` must keep working. While the nodes differ, each round of
+            // migrations goes from an old agent to a new one, and from a new one to an old one.
+            cluster.use_binaries(&earlier);
+            for engine in [Some("criu"), None] {
+                cluster.use_engine(engine);
+                migrate_to_every_node(cluster, &client)
+                    .with_context(|| format!("engine {engine:?}, after upgrading {machine}"))?;
+            }
+        }
+
+        cluster.use_binaries(&current);
+        stop_load(client)
+    })
+}
+
+#[test]
 fn rolling_upgrade_under_load() -> Result<()> {
     with_cluster("upgrade", THREE_MACHINES, |cluster| {
-        cluster.import("busybox")?;
-        cluster.import("redis")?;
-        cluster.apply(&shell("counter", 3, COUNTER_SCRIPT))?;
-        cluster.apply(&redis(1, "20s"))?;
-        cluster.wait_running("redis-0")?;
-
-        let client = cluster.start_counter("redis-0", "node-3")?;
+        let client = start_load(cluster)?;
         cluster.simulate_next_release(true);
         for machine in cluster.node_names() {
             ensure!(
@@ -39,15 +65,39 @@ fn rolling_upgrade_under_load() -> Result<()> {
         migrate_to_every_node(cluster, &client).context("at the new cluster version")?;
         check_old_agent_is_rejected(cluster, &client)?;
 
-        let tally = client.stop();
-        ensure!(
-            tally.errors.is_empty() && tally.last == tally.requests,
-            "client errors or wrong count: {tally:?}"
-        );
-        println!("{} replies over one connection", tally.requests);
-
-        Ok(())
+        stop_load(client)
     })
+}
+
+/// Starts a container on each node, Redis, and a client of Redis.
+fn start_load(cluster: &Cluster) -> Result<CounterClient> {
+    cluster.import("busybox")?;
+    cluster.import("redis")?;
+    cluster.apply(&shell("counter", 3, COUNTER_SCRIPT))?;
+    cluster.apply(&redis(1, "20s"))?;
+    cluster.wait_running("redis-0")?;
+
+    cluster.start_counter("redis-0", "node-3")
+}
+
+/// Stops the client, and checks that it got every reply over its one connection.
+fn stop_load(client: CounterClient) -> Result<()> {
+    let tally = client.stop();
+    ensure!(
+        tally.errors.is_empty() && tally.last == tally.requests,
+        "client errors or wrong count: {tally:?}"
+    );
+    println!("{} replies over one connection", tally.requests);
+
+    Ok(())
+}
+
+/// Checks that a daemon's binary is in `dir`.
+fn check_runs_from(cluster: &Cluster, daemon: &str, dir: &Path) -> Result<()> {
+    let binary = std::fs::read_link(format!("/proc/{}/exe", cluster.pid(daemon)?))?;
+    let dir = dir.canonicalize()?;
+    ensure!(binary.parent() == Some(dir.as_path()), "{daemon} runs {}", binary.display());
+    Ok(())
 }
 
 /// Restarts a machine's scheduler and agent, and waits until all nodes are ready.
