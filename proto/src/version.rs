@@ -1,6 +1,6 @@
 //! The protocol versions that this release supports.
 //!
-//! Until Dray 1.0 there is one version of each protocol. So that rolling upgrades stay tested, a
+//! So far there is one version of each protocol. So that rolling upgrades stay tested, a
 //! daemon can simulate the next release: see [`simulates_next`].
 
 use std::sync::LazyLock;

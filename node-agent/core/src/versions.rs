@@ -4,8 +4,6 @@
 //! source sends any container data, the target reports the versions that it supports, and the
 //! source picks the highest common one. If there is none, the migration is refused with an error
 //! that names the outdated node.
-//!
-//! Until Dray 1.0 there is only one version.
 
 use dray_model::NodeName;
 

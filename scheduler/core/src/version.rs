@@ -5,7 +5,7 @@
 //! The leader raises the version with a log entry once all schedulers and agents support the next
 //! one. From then on, older schedulers and agents are refused.
 //!
-//! Until Dray 1.0 there is only one cluster version, and formats change freely.
+//! Every addition to a stored or sent type needs a new version (see `tests/formats`).
 //! [`ClusterVersion::TEST_NEXT`] keeps the mechanism tested.
 
 use std::fmt;
