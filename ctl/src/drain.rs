@@ -19,7 +19,7 @@ use dray_proto::v1::{
 
 use crate::connections;
 use crate::output::migration::{is_finished, migration_stats, reason};
-use crate::output::progress::{Spinner, current_activity};
+use crate::output::progress::{ReportedWaits, Spinner, current_activity};
 use crate::output::text::{bytes, dry_suffix, manifest_duration};
 use crate::output::{Printer, enum_name, table};
 use crate::wait::{EXIT_INTERRUPTED, WaitFlags, WatchCache, unless_interrupted, with_timeout};
@@ -284,10 +284,16 @@ async fn follow_drain(
     let mut pending_end = pin!(wait_for_drain_end(client, node));
     let mut drain_end = None;
     let mut spinner = Spinner::new(out);
+    let mut waits = ReportedWaits::default();
 
     loop {
         for line in departures.take_newly_finished() {
             spinner.print_above(out, &line);
+        }
+        for migration in departures.migrations.objects.values() {
+            if let Some(line) = waits.new_line(migration) {
+                spinner.print_above(out, &line);
+            }
         }
 
         // The watch may deliver the end of the last migration after the wait has returned.

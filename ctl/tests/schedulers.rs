@@ -227,6 +227,28 @@ fn piped_progress_has_no_duplicate_lines() {
 }
 
 #[test]
+fn migrate_says_once_that_it_waits_for_a_blocker() {
+    use Watched::Migration;
+    use wire::MigrationPhase::{Cleaned, PreCopy, Reserved};
+
+    let at = |(phase, round)| {
+        let waiting_for = "a command runs".to_owned();
+        let progress = Some(wire::TransferStatus { round, waiting_for, ..Default::default() });
+        sent(0, Migration(wire::Migration { progress, ..migration(phase, "") }))
+    };
+
+    let script = Script {
+        create_migration: Box::new(|_| Ok(migration(Reserved, ""))),
+        watch: Box::new(move |_| [(PreCopy, 1), (PreCopy, 2), (Cleaned, 2)].map(at).into()),
+        ..Default::default()
+    };
+
+    let stderr = Schedulers::new().with(script).run("migrate redis-0 --wait").2;
+    let after_phase: Vec<&str> = stderr.lines().skip(1).collect();
+    assert_eq!(after_phase, ["redis-0: the freeze is postponed: a command runs"]);
+}
+
+#[test]
 fn migrate_wait_trusts_only_an_outcome_that_it_has_seen() {
     use Watched::{Migration, Removed};
     use wire::MigrationPhase::{Cleaned, Reserved};

@@ -46,7 +46,7 @@ impl ApiObject for wire::Migration {
     }
 
     fn cells(&self, now_ms: u64) -> Cells {
-        let progress = self.progress.unwrap_or_default();
+        let progress = self.progress.clone().unwrap_or_default();
         // `rounds` lists only the finished rounds, while `progress` has the current one.
         let rounds = self.rounds.len().max(progress.round as usize);
         let narrow = vec![
@@ -138,7 +138,8 @@ impl ApiObject for wire::Migration {
 /// Formats a migration's freeze time. During pre-copy, shows the current estimate with a `~`
 /// prefix.
 fn freeze(migration: &wire::Migration) -> String {
-    let estimated = migration.progress.unwrap_or_default().estimated_freeze.us();
+    let estimated =
+        migration.progress.as_ref().map_or(0, |progress| progress.estimated_freeze.us());
     match (migration.freeze.us(), estimated) {
         (0, 0) => String::new(),
         (0, estimated) => format!("~{}", micros(estimated)),
@@ -148,7 +149,7 @@ fn freeze(migration: &wire::Migration) -> String {
 
 /// Returns the number of bytes that a migration has sent so far.
 fn sent(migration: &wire::Migration) -> u64 {
-    let sent = migration.progress.and_then(|progress| progress.sent).unwrap_or_default();
+    let sent = migration.progress.as_ref().and_then(|progress| progress.sent).unwrap_or_default();
     migration.sent_bytes.max(sent.memory.saturating_add(sent.files).saturating_add(sent.checkpoint))
 }
 

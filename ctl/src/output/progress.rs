@@ -1,7 +1,7 @@
 //! Progress indicators on stderr. On a terminal they are redrawn in place; otherwise each change is
 //! printed as a new line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use super::Printer;
 use super::enum_name;
+use super::escape::printable;
 use super::migration::{format_progress, is_in_postcopy};
 use super::text::{bytes, manifest_duration, span};
 
@@ -151,11 +152,24 @@ impl UploadProgress {
     }
 }
 
+/// The migrations that have been reported as waiting for a transient blocker.
+#[derive(Default)]
+pub(crate) struct ReportedWaits(BTreeSet<String>);
+
+impl ReportedWaits {
+    /// Returns a line to print the first time that a migration waits for a transient blocker.
+    pub(crate) fn new_line(&mut self, migration: &Migration) -> Option<String> {
+        let text = postponement(migration)?;
+        self.0.insert(migration.name().into()).then(|| format!("{}: {text}", migration.task))
+    }
+}
+
 /// Displays the phases and progress of one or more migrations.
 pub(crate) struct MigrationDisplay {
     /// The multi-line progress display, or `None` if stderr isn't a terminal.
     terminal: Option<MultiProgress>,
     followed: BTreeMap<String, DisplayState>,
+    waits: ReportedWaits,
     /// Whether several migrations are displayed, so that each line must name its migration.
     is_multiple: bool,
 }
@@ -175,13 +189,29 @@ impl MigrationDisplay {
     /// migration.
     pub(crate) fn new(out: &Printer, is_multiple: bool) -> MigrationDisplay {
         let terminal = out.is_live().then(MultiProgress::new);
-        MigrationDisplay { terminal, followed: BTreeMap::new(), is_multiple }
+        MigrationDisplay {
+            terminal,
+            followed: BTreeMap::new(),
+            waits: ReportedWaits::default(),
+            is_multiple,
+        }
     }
 
     /// Prints the phases that a migration has entered since the last call, and its progress. With
-    /// several migrations and no terminal, prints nothing; each migration gets one summary line at
-    /// the end.
+    /// several migrations and no terminal, prints only a wait for a transient blocker; each
+    /// migration gets one summary line at the end.
     pub(crate) fn update(&mut self, out: &mut Printer, migration: &Migration) {
+        self.show_progress(out, migration);
+
+        // On a terminal, the spinner shows the wait.
+        if self.terminal.is_none()
+            && let Some(line) = self.waits.new_line(migration)
+        {
+            out.note(line);
+        }
+    }
+
+    fn show_progress(&mut self, out: &mut Printer, migration: &Migration) {
         let state = self.followed.entry(migration.name().into()).or_default();
         let prefix = if self.is_multiple {
             format!("{} {} ", migration.name(), migration.task)
@@ -227,9 +257,11 @@ impl DisplayState {
     /// Shows the migration's current activity. Without a terminal, prints only the progress of
     /// pre-copy.
     fn show_activity(&mut self, out: &mut Printer, migration: &Migration, about: &str) {
-        let round = migration.progress.map_or(0, |progress| progress.round);
+        let round = migration.progress.as_ref().map_or(0, |progress| progress.round);
         let now = Instant::now();
-        let is_due = migration.phase() == MigrationPhase::PreCopy && self.is_line_due(round, now);
+        let is_due = migration.phase() == MigrationPhase::PreCopy
+            && postponement(migration).is_none()
+            && self.is_line_due(round, now);
 
         let doing = current_activity(migration);
         out.awaited = doing.as_ref().map_or_else(String::new, |text| format!("{about}{text}"));
@@ -267,6 +299,10 @@ fn phase_line(migration: &Migration, i: usize) -> String {
 
 /// Describes what a migration is doing in its current phase, or returns `None` if it has finished.
 pub(crate) fn current_activity(migration: &Migration) -> Option<String> {
+    if let Some(text) = postponement(migration) {
+        return Some(text);
+    }
+
     let Migration { source, target, .. } = migration;
     Some(match migration.phase() {
         MigrationPhase::Unspecified => return None,
@@ -288,7 +324,7 @@ pub(crate) fn current_activity(migration: &Migration) -> Option<String> {
         }
         MigrationPhase::Committed => format!("resuming the task on {target}"),
         MigrationPhase::Resumed if is_in_postcopy(migration) => {
-            let left = migration.progress.map_or(0, |progress| progress.remaining_bytes);
+            let left = migration.progress.as_ref().map_or(0, |progress| progress.remaining_bytes);
             let how_much = if left > 0 { bytes(left) } else { "some memory".into() };
             format!("task running on {target}; {how_much} still on {source}")
         }
@@ -297,6 +333,17 @@ pub(crate) fn current_activity(migration: &Migration) -> Option<String> {
         }
         MigrationPhase::Cleaned | MigrationPhase::Aborted => return None,
     })
+}
+
+/// Says which transient blockers postpone a migration's freeze, if any.
+fn postponement(migration: &Migration) -> Option<String> {
+    use MigrationPhase::{Converged, PreCopy, Prepared};
+
+    let blockers = &migration.progress.as_ref()?.waiting_for;
+    // The source's last report from before the freeze stays until the commit.
+    let is_before_freeze = matches!(migration.phase(), Prepared | PreCopy | Converged);
+    (is_before_freeze && !blockers.is_empty())
+        .then(|| format!("the freeze is postponed: {}", printable(blockers)))
 }
 
 fn copying(migration: &Migration) -> String {

@@ -218,6 +218,7 @@ fn copying() -> wire::Migration {
             estimated_memory: from_us(27_000),
             estimated_files: from_us(110_000),
             throttle_percent: 20,
+            waiting_for: String::new(),
         }),
         ..migration
     }

@@ -266,7 +266,8 @@ impl Precopy {
         state.converged = decision.converged;
         tracing::debug!(?measured, ?decision, "pre-copy decision");
         if let Some(reporter) = &self.reporter {
-            reporter.report_decision(&decision, self.round_number(), pending_bytes);
+            let waiting_for = self.blockers.take_wait_reason();
+            reporter.report_decision(&decision, self.round_number(), pending_bytes, waiting_for);
         }
 
         self.report_convergence_once(&decision, state)?;

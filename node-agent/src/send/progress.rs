@@ -28,11 +28,13 @@ impl ProgressReporter {
 
     /// Publishes a migration's progress, with the dirty rate, bandwidth and freeze time that
     /// `decision` estimates. `round` is the number of the next pre-copy round, counted from 1.
+    /// `waiting_for` is what postpones the freeze, or empty.
     pub(super) fn report_decision(
         &self,
         decision: &PrecopyDecision,
         round: u32,
         remaining_bytes: u64,
+        waiting_for: String,
     ) {
         let estimate = decision.estimate;
         let status = TransferStatus {
@@ -48,6 +50,7 @@ impl ProgressReporter {
             // Convert the share of CPU time that the task keeps, in permille, to the share that it
             // loses, in percent.
             throttle_percent: (1000 - estimate.throttle_permille.min(1000)) / 10,
+            waiting_for,
             ..TransferStatus::default()
         };
 

@@ -40,6 +40,7 @@ pub(super) struct TransientBlockers {
     ready_at: Option<Instant>,
     urgent_at: Option<Instant>,
     is_announced: bool,
+    wait_reason: String,
 }
 
 impl TransientBlockers {
@@ -60,6 +61,7 @@ impl TransientBlockers {
             ready_at: None,
             urgent_at: None,
             is_announced: false,
+            wait_reason: String::new(),
         }
     }
 
@@ -70,8 +72,24 @@ impl TransientBlockers {
     /// Fails if a blocker won't pass, or hasn't in time.
     pub(super) fn should_wait(&mut self, engine: MigrationEngine, is_urgent: bool) -> Result<bool> {
         let waited = self.ready_at.get_or_insert_with(Instant::now).elapsed();
-        Ok(self.has_blockers(engine, waited, is_urgent)?
-            || (!is_urgent && self.has_busy_sockets(waited)?))
+        let reason = if self.has_blockers(engine, waited, is_urgent)? {
+            summarize(&self.found)
+        } else if !is_urgent && self.has_busy_sockets(waited)? {
+            "the task has connections that aren't accepted yet, or undelivered data".to_owned()
+        } else {
+            return Ok(false);
+        };
+
+        // A wait that ends with the first recheck isn't worth a message.
+        if waited >= RECHECK_INTERVAL {
+            self.wait_reason = reason;
+        }
+        Ok(true)
+    }
+
+    /// Returns what has postponed the freeze since the last call, for people, or an empty string.
+    pub(super) fn take_wait_reason(&mut self) -> String {
+        std::mem::take(&mut self.wait_reason)
     }
 
     /// Returns the time until the next pre-copy round. It grows, so that a long wait sends little.

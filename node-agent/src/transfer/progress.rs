@@ -74,7 +74,7 @@ impl LiveProgress {
     /// Returns the migration's current progress.
     pub(crate) fn current(&self) -> TransferStatus {
         let Some(RoundStart { outbox, content_bytes, at }) = &self.round else {
-            return self.baseline;
+            return self.baseline.clone();
         };
 
         let since = outbox.content() - content_bytes;
@@ -89,7 +89,7 @@ impl LiveProgress {
             compared_bytes: outbox.compared_bytes(),
             bandwidth_bytes_per_s,
             remaining_bytes: self.baseline.remaining_bytes.saturating_sub(since),
-            ..self.baseline
+            ..self.baseline.clone()
         }
     }
 }

@@ -47,6 +47,7 @@ impl From<TransferStatus> for wire::TransferStatus {
             estimated_memory: from_us(p.estimated_memory_us),
             estimated_files: from_us(p.estimated_files_us),
             throttle_percent: p.throttle_percent,
+            waiting_for: p.waiting_for,
         }
     }
 }

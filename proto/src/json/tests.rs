@@ -2,7 +2,7 @@ use std::net::Ipv4Addr;
 
 use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::limits::PORTS_MAX;
-use dray_model::migration::DirtyTracking;
+use dray_model::migration::{DirtyTracking, TransferStatus};
 use dray_model::spec::{Port, Protocol, SessionAffinity};
 use dray_model::task::Migratability;
 use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories};
@@ -175,6 +175,15 @@ fn report_is_bounded() {
     assert_eq!(task.migratability, Migratability::Blocked("x".repeat(1000)));
     assert!(task.last_exit.unwrap().at_ms < u64::MAX / 2);
     assert!(to_json(&report).len() < 32 << 10);
+}
+
+#[test]
+fn progress_is_bounded() {
+    let status = TransferStatus { waiting_for: "x".repeat(100_000), ..TransferStatus::default() };
+    let message = AgentMessage::Progress([(dray_model::MigrationId(1), status)].into());
+
+    let received = receive::<AgentMessage>(&message).unwrap();
+    assert!(to_json(&received).len() < 8 << 10);
 }
 
 #[test]

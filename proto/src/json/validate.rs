@@ -68,9 +68,13 @@ pub(super) fn agent_message(message: &mut AgentMessage) -> Result {
             bound_pressure(&mut report.current);
             Ok(())
         }
-        AgentMessage::Heartbeat(_)
-        | AgentMessage::Progress(_)
-        | AgentMessage::CatalogApplied(_) => Ok(()),
+        AgentMessage::Progress(transfers) => {
+            for status in transfers.values_mut() {
+                shorten(&mut status.waiting_for, MESSAGE_BYTES_MAX);
+            }
+            Ok(())
+        }
+        AgentMessage::Heartbeat(_) | AgentMessage::CatalogApplied(_) => Ok(()),
     }
 }
 

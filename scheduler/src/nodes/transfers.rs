@@ -33,7 +33,7 @@ impl ProgressTracker {
     /// Records the progress that an agent reported for a migration.
     pub fn record(&self, id: MigrationId, progress: TransferStatus) {
         self.latest.send_if_modified(|progress_by_id| {
-            progress_by_id.insert(id, progress) != Some(progress)
+            progress_by_id.insert(id, progress.clone()) != Some(progress)
         });
     }
 
@@ -58,7 +58,7 @@ impl ProgressTracker {
 
     /// Returns a migration's latest progress.
     pub fn of(&self, id: MigrationId) -> Option<TransferStatus> {
-        self.latest.borrow().get(&id).copied()
+        self.latest.borrow().get(&id).cloned()
     }
 
     fn replace(&self, progress_by_id: TransferProgress) {
@@ -129,7 +129,7 @@ mod tests {
         let transfers = ProgressTracker::default();
         let progress = TransferStatus { round: 2, remaining_bytes: 7, ..TransferStatus::default() };
         let mut receiver = transfers.subscribe();
-        transfers.record(MigrationId(1), progress);
+        transfers.record(MigrationId(1), progress.clone());
         transfers.record(MigrationId(2), TransferStatus::default());
         assert!(receiver.has_changed().unwrap());
 

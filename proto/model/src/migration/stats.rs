@@ -89,7 +89,7 @@ pub struct PreCopyRound {
 
 /// The live progress of a migration's data transfer. It is not written to the Raft log: the source
 /// reports it to the leader, which keeps the latest value in memory.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferStatus {
     /// The current pre-copy round, starting at 1.
     pub round: u32,
@@ -111,6 +111,9 @@ pub struct TransferStatus {
     pub estimated_files_us: u64,
     /// Current CPU throttling of the task, in percent.
     pub throttle_percent: u32,
+    /// The transient blockers that postpone the freeze, for people. Empty if there are none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub waiting_for: String,
 }
 
 impl MigrationStats {

@@ -367,6 +367,11 @@ fn migration_waits_for_a_short_exec() -> Result<()> {
         wait::until("the migration to wait", WAIT_TIMEOUT, || {
             Ok(cluster.events()?.into_iter().find(|event| event.reason == "MigrationWaiting"))
         })?;
+        wait::until_ok("the progress to name the blocker", WAIT_TIMEOUT, || {
+            let json = cluster.ctl(&["get", "migrations", "-o", "json"])?;
+            ensure!(json.contains("waitingFor"), "{json}");
+            Ok(())
+        })?;
 
         // Closing stdin makes `cat` exit.
         drop(child.stdin.take());
