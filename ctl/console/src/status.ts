@@ -37,6 +37,7 @@ export function taskStatus(task: Api<"Task">): Status {
   if (task.migration) return ["busy", task.transferPhase === "frozen" ? "Frozen" : "Migrating"];
   if (task.paused) return ["idle", "Paused"];
   if (task.suspendedBy) return ["idle", "Suspended"];
+  if (task.preemptedBy && task.phase === "stopped") return ["warn", "Preempted"];
   if (task.nodeSilent) return ["warn", "Unknown"];
   if (task.phase === "running") return task.ready ? ["good", "Running"] : ["warn", "Not ready"];
   if (task.phase === "exited") return task.lastExit?.code ? ["bad", "Failed"] : ["idle", "Completed"];

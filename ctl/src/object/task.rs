@@ -105,6 +105,7 @@ impl ApiObject for wire::Task {
             ("Last exit", exit.unwrap_or_default()),
             ("Restoring from", self.restoring_from.clone()),
             ("Suspended by", self.suspended_by.clone()),
+            ("Preempted by", self.preempted_by.clone()),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
 
@@ -234,6 +235,10 @@ pub(crate) fn status(task: &wire::Task) -> String {
 
 /// Formats a task's phase. For a running task, shows instead whatever keeps it from serving.
 fn phase_status(task: &wire::Task) -> String {
+    if task.phase() == TaskPhase::Stopped && !task.preempted_by.is_empty() {
+        return "Preempted".into();
+    }
+
     let phase = title(enum_name::of(task.phase()));
     if task.phase() != TaskPhase::Running {
         return phase;

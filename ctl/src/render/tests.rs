@@ -596,6 +596,17 @@ fn task_status_shows_suspend_and_restore() {
 }
 
 #[test]
+fn task_status_shows_preemption() {
+    let preempted = wire::Task {
+        phase: wire::TaskPhase::Stopped.into(),
+        migration: String::new(),
+        preempted_by: "urgent-0".into(),
+        ..task()
+    };
+    assert_eq!(task_status(&preempted), "Preempted");
+}
+
+#[test]
 fn diff_shows_spec_changes() {
     let mut after = workload().spec.unwrap();
     after.replicas = Some(5);

@@ -57,6 +57,9 @@ pub struct Task {
     /// The node on which other tasks were preempted for this one. Cleared once the task is placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nominated_node: Option<NodeName>,
+    /// The task for which this one was preempted. Cleared once this task is placed again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preempted_by: Option<TaskId>,
 }
 
 impl Task {

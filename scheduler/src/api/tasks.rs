@@ -132,6 +132,7 @@ impl Kind for wire::Task {
             transfer_phase: wire::TransferPhase::from(migration_activity(state, task)).into(),
             restoring_from: text(task.restore.as_ref()),
             suspended_by: text(task.suspended.as_ref()),
+            preempted_by: text(task.preempted_by.as_ref()),
         }
     }
 

@@ -65,6 +65,7 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
         let message = format!("preempted by higher-priority task {pending} on {node}; {why}");
         state.warn(victim, "Preempted", message);
         tasks::stop(state, victim)?;
+        state.edit_task(victim, |task| task.preempted_by = Some(pending.clone()));
     }
 
     state.edit_task(pending, |task| task.nominated_node = Some(node.clone()));

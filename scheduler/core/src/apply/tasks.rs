@@ -65,6 +65,7 @@ pub(super) fn put_new(
         paused: false,
         migration_history: Default::default(),
         nominated_node: None,
+        preempted_by: None,
     });
 }
 
@@ -98,6 +99,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
         migration: None,
         restore: start.checkpoint().map(|checkpoint| checkpoint.name.clone()),
         nominated_node: None,
+        preempted_by: None,
         ..task
     };
     let message = describe_placement(&placed, node);

@@ -74,6 +74,7 @@ pub(super) fn status(task: &Task) -> &'static str {
         TaskPhase::Stopping => "Stopping",
         TaskPhase::Exited => "Exited",
         TaskPhase::Failed => "Failed",
+        TaskPhase::Stopped if task.preempted_by.is_some() => "Preempted",
         TaskPhase::Stopped => "Stopped",
         TaskPhase::Unknown => "Unknown",
     }

@@ -240,6 +240,7 @@ impl<'a> Adoption<'a> {
             paused: assigned.paused,
             migration_history: old.map(|old| old.migration_history).unwrap_or_default(),
             nominated_node: None,
+            preempted_by: None,
         };
         self.new.fencing_epochs.assign(
             id,
