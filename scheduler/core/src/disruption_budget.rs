@@ -21,6 +21,12 @@ impl<'a> DisruptionBudgets<'a> {
         DisruptionBudgets { state, left: BTreeMap::new() }
     }
 
+    /// Returns budgets that allow everything, to find out what the real ones prevent.
+    pub(crate) fn unlimited(state: &'a State) -> DisruptionBudgets<'a> {
+        let left = state.workloads().keys().map(|name| (name, u32::MAX)).collect();
+        DisruptionBudgets { state, left }
+    }
+
     /// Consumes one unit of the workload's disruption budget to disrupt a task. Returns `false` if
     /// the budget is exhausted.
     pub(crate) fn take(&mut self, task: &'a Task) -> bool {

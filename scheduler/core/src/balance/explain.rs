@@ -7,12 +7,13 @@ use dray_model::usage::UsageHistory;
 use dray_model::{CpuMillis, MemoryBytes, MigrationReason, Node, Quantities, Task};
 
 use super::assess::{NodeAssessment, TaskAssessment, assess_node, assess_task};
-use super::capacity::PREEMPTION_DELAY_MAX_MS;
+use super::capacity::{PREEMPTION_DELAY_MAX_MS, free_capacity};
 use super::planner::Planner;
 use super::relief::{cores, explain_no_relief, percent};
 use super::rules::{check_current_node, migrate_away};
 use super::{RebalanceTrigger, expected_freeze_ms, run_balancer_passes};
 use crate::command::PlannedMigration;
+use crate::disruption_budget::DisruptionBudgets;
 use crate::load::{ClusterLoad, TaskLoad};
 use crate::place::mebibytes;
 use crate::place::waiting::{self, silent_reason};
@@ -97,15 +98,28 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
 }
 
 /// Says what the balancer will do for a pending task: now, or once the task may preempt others.
+/// If it will do nothing, says whether disruption budgets are the reason.
 fn capacity_outlook(planner: &Planner<'_>, loads: &ClusterLoad, task: &Task) -> String {
     if let Some(remedy) = remedy(planner, task) {
-        return remedy;
+        return format!("the task will fit once {remedy}");
     }
 
     let later_ms = planner.now_ms + PREEMPTION_DELAY_MAX_MS;
     let later = run_balancer_passes(planner.state, loads, later_ms, RebalanceTrigger::Automatic);
-    match remedy(&later, task) {
-        Some(remedy) => format!("{remedy}, unless capacity is freed within a minute"),
+    if let Some(remedy) = remedy(&later, task) {
+        return format!(
+            "the task will fit once {remedy}, unless capacity is freed within a minute"
+        );
+    }
+
+    let mut unlimited = Planner::new(planner.state, loads, later_ms, RebalanceTrigger::Automatic);
+    unlimited.budgets = DisruptionBudgets::unlimited(planner.state);
+    unlimited.run(free_capacity);
+    match remedy(&unlimited, task) {
+        Some(remedy) => format!(
+            "the task would fit once {remedy}, but a disruption budget (`disruptionBudget`) \
+             prevents that"
+        ),
         None => "no further migration or preemption would make the task fit".into(),
     }
 }
@@ -286,7 +300,7 @@ fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
     if steps.is_empty() {
         return None;
     }
-    Some(format!("the task will fit once {}", steps.join(" and ")))
+    Some(steps.join(" and "))
 }
 
 /// Returns a note for `clusterctl why` on how the balancer's mode or its configured quiet hours

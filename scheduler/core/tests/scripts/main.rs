@@ -64,6 +64,7 @@ scripts!(
     failing_target,
     memory,
     preemption,
+    preemption_budget,
     nomination,
     last_resort,
     followers,
