@@ -249,6 +249,20 @@ fn migrate_says_once_that_it_waits_for_a_blocker() {
 }
 
 #[test]
+fn migrate_prints_the_schedulers_warnings() {
+    let script = Script {
+        create_migration: Box::new(|_| {
+            let warnings = vec!["app-0 is left behind".to_owned()];
+            Ok(wire::Migration { warnings, ..migration(wire::MigrationPhase::Reserved, "") })
+        }),
+        ..Default::default()
+    };
+
+    let stderr = Schedulers::new().with(script).run("migrate redis-0 --no-wait").2;
+    assert!(stderr.contains("warning: app-0 is left behind"), "{stderr}");
+}
+
+#[test]
 fn migrate_wait_trusts_only_an_outcome_that_it_has_seen() {
     use Watched::{Migration, Removed};
     use wire::MigrationPhase::{Cleaned, Reserved};

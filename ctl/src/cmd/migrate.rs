@@ -261,6 +261,10 @@ pub(crate) async fn run(
 
     let started = start::start_migrations(args, &tasks, target, client).await?;
     started.warn_about_refusals(out);
+    for warning in started.migrations.iter().flat_map(|migration| &migration.warnings) {
+        out.warning(warning);
+    }
+
     let all_started = started.refused.is_empty();
     let exit_code = follow_or_show(args, started.migrations, client, out).await?;
     Ok(if all_started { exit_code } else { ExitCode::FAILURE })

@@ -37,6 +37,7 @@ use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
 use dray_model::{Liveness, MigrationPhase, Node, Task, VolumeId};
 pub use migration::{
     FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets,
+    separation_warning,
 };
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
 pub(crate) use migration::{check_allowed, check_preflight};

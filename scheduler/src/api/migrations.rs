@@ -10,7 +10,7 @@ use dray_model::migration::PhaseTime;
 use dray_model::spec::{Labels, MigrationOverrides};
 use dray_proto::time::{from_ms, from_us};
 use dray_proto::v1 as wire;
-use dray_scheduler_core::place::{ClusterSnapshot, choose_targets};
+use dray_scheduler_core::place::{ClusterSnapshot, choose_targets, separation_warning};
 use dray_scheduler_core::state::MigrationTrigger;
 use dray_scheduler_core::{BlockedTask, Change, Op, Refusal, Reply, State, conditions};
 use imbl::OrdMap;
@@ -167,7 +167,15 @@ impl Api {
         let (state, Reply::Migrations { ids }) = self.write(op, options).await? else {
             return Ok(Vec::new());
         };
-        ids.iter().map(|id| self.written(&state, id)).collect()
+
+        let mut migrations = Vec::new();
+        for id in ids {
+            let mut migration: wire::Migration = self.written(&state, &id)?;
+            let warning = state.migration(id).and_then(|m| separation_warning(&state, &m.task));
+            migration.warnings.extend(warning);
+            migrations.push(migration);
+        }
+        Ok(migrations)
     }
 }
 
@@ -246,6 +254,7 @@ impl Kind for wire::Migration {
             freeze: from_us(m.stats.freeze_us),
             throttle_percent: m.stats.throttle_percent,
             deadline: from_ms(m.deadline_ms.unwrap_or_default()),
+            warnings: Vec::new(),
         }
     }
 

@@ -12,7 +12,7 @@ use dray_proto::json::to_json;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::Refusal;
 use dray_scheduler_core::place::{
-    ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration,
+    ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration, separation_warning,
 };
 use tonic::Status;
 use wire::Severity;
@@ -30,9 +30,8 @@ struct SourcePreflight {
     migration: FeasibleMigration,
     source_address: SocketAddr,
     request: PreflightRequest,
-    /// A preflight warning that the scheduler finds without asking the node agent: the target node
-    /// has an older kernel.
-    scheduler_finding: Option<wire::PreflightFinding>,
+    /// The preflight warnings that the scheduler finds without asking the node agent.
+    scheduler_findings: Vec<wire::PreflightFinding>,
 }
 
 impl Api {
@@ -82,13 +81,13 @@ impl Api {
         }
     }
 
-    /// Has the source's agent inspect the task, and adds the scheduler's finding to the agent's. If
-    /// the inspection fails, that becomes a finding too.
+    /// Has the source's agent inspect the task, and adds the scheduler's findings to the agent's.
+    /// If the inspection fails, that becomes a finding too.
     async fn inspect_on_source(
         &self,
         preflight: SourcePreflight,
     ) -> wire::PreflightMigrationResponse {
-        let SourcePreflight { migration, source_address, request, scheduler_finding } = preflight;
+        let SourcePreflight { migration, source_address, request, scheduler_findings } = preflight;
         let task = request.task.clone();
         let inspection = async {
             let mut agent = self.agents.peer_client(&migration.source, source_address)?;
@@ -103,7 +102,7 @@ impl Api {
             }
             Err(status) => (vec![inspection_failed(&migration.source, &status)], None),
         };
-        findings.extend(scheduler_finding);
+        findings.extend(scheduler_findings);
 
         wire::PreflightMigrationResponse {
             task,
@@ -134,14 +133,16 @@ fn prepare_preflight(
         target: migration.target.to_string(),
         target_address: target.peer_address.to_string(),
     };
-    let scheduler_finding =
-        older_kernel_warning(&target.capabilities.kernel, &source.capabilities.kernel);
+    let kernel = older_kernel_warning(&target.capabilities.kernel, &source.capabilities.kernel);
+    let affinity = separation_warning(state, migration_request.task)
+        .map(|message| finding(Severity::Warning, "Affinity", message));
+    let scheduler_findings = kernel.into_iter().chain(affinity).collect();
 
     Ok(SourcePreflight {
         source_address: source.peer_address,
         migration,
         request,
-        scheduler_finding,
+        scheduler_findings,
     })
 }
 

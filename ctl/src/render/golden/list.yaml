@@ -306,6 +306,7 @@ items:
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
   filesRenumbered: false
+  warnings: []
 - apiVersion: dray/v1
   kind: Migration
   metadata:
@@ -345,6 +346,7 @@ items:
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
   filesRenumbered: false
+  warnings: []
 - apiVersion: dray/v1
   kind: Migration
   metadata:
@@ -404,6 +406,7 @@ items:
   filesRenumbered: false
   engine: criu
   engineReason: the task has sidecars
+  warnings: []
 - apiVersion: dray/v1
   kind: Checkpoint
   metadata:

@@ -108,6 +108,30 @@ pub fn can_migrate(state: &State, task: &Task) -> bool {
     check_allowed(state, task).and_then(|()| check_preflight(task)).is_ok()
 }
 
+/// Warns if a task is the last of its workload to leave a node on which another task must run with
+/// that workload (`affinity.with`). Tasks that are migrating count as having left.
+pub fn separation_warning(state: &State, id: &TaskId) -> Option<String> {
+    let node = state.task(id)?.node.as_ref()?;
+    let staying: Vec<&Task> = state
+        .tasks_on(node)
+        .filter(|task| task.id != *id && task.migration.is_none())
+        .filter(|task| task.desired == DesiredState::Run && !state.has_exited(task))
+        .collect();
+    if staying.iter().any(|task| task.id.workload == id.workload) {
+        return None;
+    }
+
+    let follower = staying.iter().find(|task| {
+        let workload = state.workload(&task.id.workload);
+        workload.is_some_and(|workload| workload.spec.template.affinity.with.contains(&id.workload))
+    })?;
+    Some(format!(
+        "{} must run with {id} (`affinity.with`), and is left behind on {node} unless both migrate \
+         as a group",
+        follower.id
+    ))
+}
+
 /// Returns the constraints on a task's target node, its effective migration policy, and its source
 /// node.
 ///

@@ -27,7 +27,7 @@ use dray_scheduler_core::apply::apply_noop;
 use dray_scheduler_core::command::{
     CheckpointRequest, ImportedCheckpoint, ImportedImage, NodeReport,
 };
-use dray_scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
+use dray_scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain, separation_warning};
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::signal::check_signal;
 use dray_scheduler_core::{Change, Command, Op, Refusal, Reply, State, apply, assignment, plan};
@@ -157,6 +157,9 @@ impl Harness {
             "signal" => {
                 let checked = check_signal(&self.state, &args.at(1).parse().unwrap());
                 show::result(&checked.map(|()| Reply::Done))
+            }
+            "separation" => {
+                separation_warning(&self.state, &args.at(1).parse().unwrap()).into_iter().collect()
             }
             "conditions" => show::conditions(&self.state, args.at(1), self.now_ms),
             "objects" => self

@@ -68,6 +68,7 @@ scripts!(
     nomination,
     last_resort,
     followers,
+    separation,
     rules,
     capacity,
     autoscaling,
