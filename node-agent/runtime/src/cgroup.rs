@@ -16,6 +16,7 @@ mod devices;
 mod io_limits;
 mod layout;
 mod limits;
+mod oom;
 mod usage;
 
 use std::error::Error;
@@ -32,6 +33,7 @@ use dray_linux::error::OsError;
 pub use io_limits::IoRates;
 pub use layout::{CgroupRoot, LayoutError};
 pub use limits::{CgroupLimits, CpuClass, CpuQuota};
+pub(crate) use oom::OomCounters;
 use serde::{Deserialize, Serialize};
 pub use usage::{CgroupUsage, IoUsage, Pressure};
 

@@ -39,6 +39,7 @@ use thiserror::Error;
 use timer::Timer;
 
 use crate::bundle::{Bundle, SPEC_FILE};
+use crate::cgroup::OomCounters;
 use crate::channel::{Channel, accept};
 use crate::protocol::{ShimEvent, ShimReply};
 use crate::state::{ContainerPhase, ProcessId, ShimState, write_state};
@@ -77,6 +78,8 @@ struct Shim {
     /// Fires when the persisted exit state is due to be synced to disk.
     sync_timer: Timer,
     unsynced: bool,
+    /// Set on cgroup v1, from the creation of the cgroup until the container exits.
+    oom_counters: Option<OomCounters>,
     /// A pidfd of the container's init, until it is reaped.
     init: Option<OwnedFd>,
     /// Keeps the container's init process from executing its command until the container is
@@ -175,6 +178,7 @@ impl Shim {
             lease_timer: Timer::new().context("create a timer")?,
             sync_timer: Timer::new().context("create a timer")?,
             unsynced: false,
+            oom_counters: None,
             init: None,
             gate: None,
             output: None,

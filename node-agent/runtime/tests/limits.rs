@@ -18,11 +18,24 @@ fn oom_kill_is_reported() {
     let overrides = limited("exec dd if=/dev/zero of=/dev/null bs=64M count=1", limits);
     let (exit, log) = node.run(&node.bundle("hog@1", &overrides));
     assert_eq!((exit.code, exit.signal, exit.oom), (137, Some(9), true), "{log:#?}");
+    assert!(!exit.node_oom);
 
     let bundle =
         node.bundle("enough@1", &limited("dd if=/dev/zero of=/dev/null bs=1M count=1", limits));
     let (exit, _) = node.run(&bundle);
     assert_eq!((exit.code, exit.oom), (0, false));
+}
+
+#[test]
+fn node_oom_is_reported_although_peak_usage_is_near_the_limit() {
+    let node = Node::new();
+    let memory =
+        |mib: u64| CgroupLimits { memory_bytes: Some(mib << 20), ..CgroupLimits::default() };
+    node.cgroups.cgroup().apply_limits(&memory(31)).expect("limit the node");
+
+    let overrides = limited("exec dd if=/dev/zero of=/dev/null bs=64M count=1", memory(32));
+    let (exit, log) = node.run(&node.bundle("hog@1", &overrides));
+    assert_eq!((exit.oom, exit.node_oom), (true, true), "{log:#?}");
 }
 
 #[test]

@@ -114,7 +114,7 @@ impl Cgroup {
     }
 
     /// Whether the container has hit its own memory limit. If not, any OOM kill was caused by the
-    /// node's limit.
+    /// node's limit. On cgroup v1 this is an estimate, for when `OomCounters` can't be started.
     ///
     /// # Errors
     /// Fails if one of the memory controller's files exists but can't be read.

@@ -9,7 +9,7 @@ use dray_migration::SharedNamespaces;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use super::{Shim, UNKNOWN_EXIT_CODE, log_error, log_failure};
-use crate::cgroup::CgroupError;
+use crate::cgroup::{CgroupError, OomCounters};
 use crate::protocol::ShimEvent;
 use crate::state::{ContainerExit, ContainerPhase, exit_of, sync_state};
 use crate::sys::set_link;
@@ -78,8 +78,7 @@ impl Shim {
 
         let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
         // If the container was OOM-killed below its own limit, the node has run out of memory.
-        let node_oom =
-            oom && self.bundle.cgroup.has_reached_memory_limit().is_ok_and(|reached| !reached);
+        let node_oom = oom && self.exceeded_own_limit().is_ok_and(|reached| !reached);
         let exit = ContainerExit { code, signal, oom, node_oom, finished_at_ms: unix_ms(), error };
         self.state.phase = ContainerPhase::Exited;
         // Any restore is over: CRIU no longer waits at a hook, and no more pages are loaded.
@@ -91,6 +90,22 @@ impl Shim {
         self.persist_state();
         self.broadcast(&ShimEvent::Exited { exit });
         self.schedule_sync();
+    }
+
+    /// Starts counting the OOMs of a new cgroup. Only a message depends on them, so a failure
+    /// doesn't keep the container from starting.
+    pub(super) fn start_oom_counters(&mut self) {
+        match OomCounters::start(&self.bundle.cgroup) {
+            Ok(counters) => self.oom_counters = counters,
+            Err(error) => log_error("failed to count the container's OOMs", &error),
+        }
+    }
+
+    fn exceeded_own_limit(&mut self) -> Result<bool, CgroupError> {
+        match self.oom_counters.take() {
+            Some(counters) => counters.exceeded_own_limit(),
+            None => self.bundle.cgroup.has_reached_memory_limit(),
+        }
     }
 
     /// Schedules an fsync of the container's state file. It is deferred because it takes

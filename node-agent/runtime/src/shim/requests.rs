@@ -148,6 +148,7 @@ impl Shim {
 
     fn try_create(&mut self) -> Result<(), Refusal> {
         prepare_cgroup(&self.bundle).map_err(refused)?;
+        self.start_oom_counters();
 
         let ends = self.open_output().map_err(refused)?;
         let main = self.find_main().map_err(refused)?;

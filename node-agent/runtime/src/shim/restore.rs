@@ -80,6 +80,7 @@ impl Shim {
         // the shim exits.
         unshare_mounts().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
+        self.start_oom_counters();
 
         let userns = self.bundle.idmap.map(idmap_namespace).transpose().map_err(refused)?;
         let mut externals = self.stage_early_mounts(userns.as_ref())?;
