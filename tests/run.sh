@@ -46,7 +46,7 @@ else
     run() {
         # Leaves out the suites of `make programs` and `make test-upgrade`, as .config/nextest.toml does.
         local targets=()
-        if [[ $2 == dray-e2e ]]; then targets=(--lib --bin dray-bench --test e2e); fi
+        if [[ $2 == dray-e2e ]]; then targets=(--lib --bin dray-bench --bin dray-demo --test e2e); fi
         ${wrapper-} cargo test --locked --no-fail-fast $(printf -- '--package %s ' $2) "${targets[@]}" -- "${skipped[@]}"
     }
     # test result: ok. 12 passed; 0 failed; 0 ignored; ...

@@ -1,41 +1,45 @@
 //! Load-balancing demo: three services share one small node. As their load rises, latency climbs
 //! until the balancer migrates tasks away.
 
-use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, channel};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::client::{connect_from, read_integer};
+use dray_e2e::client::connect_from;
 use dray_e2e::cluster::{Cluster, ClusterSize, repository, with_limits};
 use dray_e2e::manifest::redis;
 use serde_json::Value;
 
 use crate::chart::{Timeline, svg};
+use crate::outcome::{check_relief, final_period, overloaded_period};
+use crate::traffic::{
+    REQUEST_CPU, RISE_FACTOR, RISE_S, SERVICES, Sizing, Traffic, measure_available_cpu_millis,
+};
 
-const SERVICES: [&str; 3] = ["cart", "search", "profile"];
-const NODE_CPU: &str = "400m";
-/// CPU time per request. The next two constants are each client's request interval before and after
-/// the load rises.
-const REQUEST_CPU: Duration = Duration::from_millis(3);
-const CALM_PERIOD: Duration = Duration::from_millis(60);
-const BUSY_PERIOD: Duration = Duration::from_millis(13);
-/// Time at which the load rises, in seconds. The scenario ends at `END_S`.
-const RISE_S: f32 = 20.0;
-const END_S: f32 = 130.0;
+/// Time at which the scenario ends even without relief, in seconds. A normal run needs about
+/// two minutes.
+const TIME_LIMIT_S: f32 = 160.0;
 
 /// Runs the scenario and returns its paragraph for the closing summary.
 pub(crate) fn run(name: &str, log: &dyn Fn(&str)) -> Result<String> {
-    log(&format!("clusterctl local up --node-cpu {NODE_CPU}: starting a cluster of 3 small nodes"));
+    let available = measure_available_cpu_millis()?;
+    let sizing = Sizing::for_machine(available);
+    let node_cpu = format!("{}m", sizing.node_cpu_millis);
+    log(&format!("measured {available}m CPU available on this machine"));
+    log(&format!("clusterctl local up --node-cpu {node_cpu}: starting a cluster of 3 small nodes"));
+
     let mut summary = String::new();
-    with_limits(name, ClusterSize { schedulers: 1, nodes: 3 }, (NODE_CPU, "512Mi"), |cluster| {
+    with_limits(name, ClusterSize { schedulers: 1, nodes: 3 }, (&node_cpu, "512Mi"), |cluster| {
         let _console = crate::scenario::serve_console(cluster, log)?;
-        let timeline = record(cluster, &start(cluster, log)?, log)?;
-        summary = summarize(&timeline)?;
+        let timeline = record(cluster, &start(cluster, log)?, sizing, log)?;
+        print_table(&timeline);
+        summary = summarize(&timeline, sizing);
         let file = repository().join("target/balancing.svg");
         std::fs::write(&file, svg(&timeline)).with_context(|| file.display().to_string())?;
+        ensure!(!timeline.migrations.is_empty(), "the load balancer did not migrate any task");
         log("wrote a chart of CPU usage and latency to target/balancing.svg");
         Ok(())
     })?;
@@ -70,43 +74,57 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
     streams
 }
 
-fn record(cluster: &Cluster, streams: &[TcpStream], log: &dyn Fn(&str)) -> Result<Timeline> {
-    let loops = calibrate(&streams[0])?;
-    let started = Instant::now();
-    let mut timeline = Timeline { rise_s: RISE_S, end_s: END_S, ..Timeline::default() };
-    scope(|scope| {
-        let clients: Vec<_> = streams
-            .iter()
-            .map(|stream| scope.spawn(move || run_client(stream, loops, started)))
-            .collect();
-        watch(cluster, started, &mut timeline, log)?;
+fn record(
+    cluster: &Cluster,
+    streams: &[TcpStream],
+    sizing: Sizing,
+    log: &dyn Fn(&str),
+) -> Result<Timeline> {
+    let (sender, latencies) = channel();
+    let traffic = &Traffic {
+        sizing,
+        started: Instant::now(),
+        is_stopped: AtomicBool::new(false),
+        latencies: sender,
+    };
 
+    scope(|scope| {
+        let clients: Vec<_> =
+            streams.iter().map(|stream| scope.spawn(move || traffic.run_client(stream))).collect();
+        let watched = watch(cluster, traffic, &latencies, log);
+
+        // Stop the clients after an error too, because the scope waits for them.
+        traffic.is_stopped.store(true, Ordering::Relaxed);
+        let mut timeline = watched?;
         for client in clients {
-            timeline.latencies.extend(
-                client
-                    .join()
-                    .map_err(|_| anyhow!("client thread panicked"))?
-                    .context("client request failed")?,
-            );
+            let result = client.join().map_err(|_| anyhow!("client thread panicked"))?;
+            result.context("client request failed")?;
         }
 
+        timeline.latencies.extend(latencies.try_iter());
         Ok(timeline)
     })
 }
 
-/// Records node CPU usage and completed migrations until the scenario ends.
+/// Records latencies, node CPU usage and completed migrations until the services are relieved or
+/// the time is up.
 fn watch(
     cluster: &Cluster,
-    started: Instant,
-    timeline: &mut Timeline,
+    traffic: &Traffic,
+    latencies: &Receiver<(f32, f32)>,
     log: &dyn Fn(&str),
-) -> Result<()> {
+) -> Result<Timeline> {
+    let rate = traffic.sizing.busy_requests_per_s();
+    let mut timeline = Timeline { rise_s: RISE_S, ..Timeline::default() };
     let mut has_risen = false;
-    while started.elapsed().as_secs_f32() < END_S {
+    while timeline.end_s < TIME_LIMIT_S && check_relief(&timeline, rate).is_err() {
         sleep(Duration::from_secs(2));
-        let at_s = started.elapsed().as_secs_f32();
+        let at_s = traffic.started.elapsed().as_secs_f32();
         if at_s >= RISE_S && !std::mem::replace(&mut has_risen, true) {
-            log("load rises: the clients now send almost 5x as many requests");
+            log(&format!(
+                "load rises {RISE_FACTOR}x, to {rate:.0} requests per second of {} ms CPU each",
+                REQUEST_CPU.as_millis()
+            ));
         }
 
         let nodes: Value = serde_json::from_str(&cluster.ctl(&["top", "nodes", "-o", "json"])?)?;
@@ -132,69 +150,24 @@ fn watch(
             ));
             timeline.migrations.push((at_s, what));
         }
+
+        timeline.end_s = traffic.started.elapsed().as_secs_f32();
+        timeline.latencies.extend(latencies.try_iter());
     }
 
-    Ok(())
+    Ok(timeline)
 }
 
-/// Sends one request that makes Redis burn CPU and increment a counter. Returns the counter and the
-/// latency.
-fn request(mut stream: &TcpStream, loops: u64) -> Result<(u64, Duration)> {
-    let script = format!("local x=0 for i=1,{loops} do x=x+i end return redis.call('incr','n')");
-    let started = Instant::now();
-    stream.write_all(
-        format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0\r\n", script.len()).as_bytes(),
-    )?;
-    Ok((read_integer(&mut BufReader::new(stream))?, started.elapsed()))
-}
-
-/// Returns the number of script iterations that take [`REQUEST_CPU`] on this machine.
-fn calibrate(stream: &TcpStream) -> Result<u64> {
-    const LOOPS: u64 = 300_000;
-    let timed = |_| {
-        request(stream, LOOPS).map(|(_, took)| took).inspect(|_| sleep(Duration::from_millis(30)))
-    };
-    let mut times = (0..15).map(timed).collect::<Result<Vec<_>>>()?;
-    times.sort();
-    Ok(u64::try_from(u128::from(LOOPS) * REQUEST_CPU.as_micros() / times[3].as_micros().max(1))?)
-}
-
-/// Sends requests at a fixed rate. Returns each request's send time in seconds and latency in
-/// milliseconds.
-fn run_client(stream: &TcpStream, loops: u64, started: Instant) -> Result<Vec<(f32, f32)>> {
-    let mut latencies = Vec::new();
-    let mut last = None;
-    let mut due = started;
-    while started.elapsed().as_secs_f32() < END_S {
-        let at_s = started.elapsed().as_secs_f32();
-        let (count, took) = request(stream, loops)?;
-        ensure!(
-            last.replace(count).is_none_or(|last| count == last + 1),
-            "an increment was lost or duplicated before counter value {count}"
-        );
-        latencies.push((at_s, took.as_secs_f32() * 1000.0));
-
-        // A client that has fallen behind catches up, but only by a few requests.
-        due = (due + if at_s < RISE_S { CALM_PERIOD } else { BUSY_PERIOD })
-            .max(Instant::now() - 10 * BUSY_PERIOD);
-        sleep(due.saturating_duration_since(Instant::now()));
-    }
-
-    Ok(latencies)
-}
-
-fn summarize(timeline: &Timeline) -> Result<String> {
-    let first_s =
-        timeline.migrations.first().context("the load balancer did not migrate any task")?.0;
-    let phases: [(&str, Range<f32>); 3] = [
+fn print_table(timeline: &Timeline) {
+    let phases = [
         ("normal", 5.0..RISE_S),
-        ("overloaded", RISE_S..first_s - 3.0),
-        ("balanced", END_S - 10.0..END_S),
+        ("overloaded", overloaded_period(timeline)),
+        ("at the end", final_period(timeline)),
     ];
 
     println!(
-        "\n{:<12}{:>8}{:>8}{:>8}{:>14}",
-        "CPU usage", "node-1", "node-2", "node-3", "p99 latency"
+        "\n{:<12}{:>8}{:>8}{:>8}{:>13}{:>14}",
+        "CPU usage", "node-1", "node-2", "node-3", "requests/s", "p99 latency"
     );
 
     for (name, period) in &phases {
@@ -202,14 +175,32 @@ fn summarize(timeline: &Timeline) -> Result<String> {
             timeline.loads.iter().rfind(|(at_s, _)| period.contains(at_s)).map(|(_, load)| load);
         let cells: String =
             load.into_iter().flatten().map(|percent| format!("{percent:>7}%")).collect();
-        println!("{name:<12}{cells}{:>11.1} ms", timeline.p99_ms(period));
+        let rate = timeline.requests_per_s(period);
+        println!("{name:<12}{cells}{rate:>13.0}{:>11.1} ms", timeline.p99_ms(period));
     }
 
     println!();
-    let [_, before, after] = phases.map(|(_, period)| timeline.p99_ms(&period));
-    Ok(format!(
-        "- Load balancing: three services overloaded their node. {:.0} s later Dray started live-migrating them automatically,\n  and p99 latency went from {before:.0} ms to {after:.0} ms. All {} requests succeeded, and no client had to reconnect.",
-        first_s - RISE_S,
+}
+
+fn summarize(timeline: &Timeline, sizing: Sizing) -> String {
+    let outcome = match check_relief(timeline, sizing.busy_requests_per_s()) {
+        Ok(()) => format!(
+            "three services overloaded their node. {:.0} s later Dray started live-migrating them \
+             automatically",
+            timeline.migrations.first().map_or(0.0, |(at_s, _)| at_s - RISE_S)
+        ),
+        Err(reason) => format!(
+            "NOT relieved {:.0} s after the load rose: {reason}.\n  Other load on this machine can \
+             cause that. target/balancing.svg shows the run",
+            timeline.end_s - RISE_S
+        ),
+    };
+
+    format!(
+        "- Load balancing: {outcome}.\n  p99 latency went from {:.0} ms to {:.0} ms. All {} \
+         requests succeeded, and no client had to reconnect.",
+        timeline.p99_ms(&overloaded_period(timeline)),
+        timeline.p99_ms(&final_period(timeline)),
         timeline.latencies.len()
-    ))
+    )
 }

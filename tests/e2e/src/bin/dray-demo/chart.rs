@@ -27,6 +27,11 @@ impl Timeline {
         all.sort_by(f32::total_cmp);
         all.get(all.len() * 99 / 100).copied().unwrap_or(0.0)
     }
+
+    pub(crate) fn requests_per_s(&self, period: &Range<f32>) -> f32 {
+        let requests = self.latencies.iter().filter(|(at_s, _)| period.contains(at_s)).count();
+        requests as f32 / (period.end - period.start).max(1.0)
+    }
 }
 
 const COLORS: [&str; 3] = ["#d55e00", "#0072b2", "#009e73"];
@@ -51,7 +56,7 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
     };
 
     let starts = std::iter::successors(Some(0.0), |at_s| Some(at_s + BUCKET_S))
-        .take_while(|at_s| *at_s < timeline.end_s);
+        .take_while(|at_s| *at_s + BUCKET_S <= timeline.end_s);
     let p99: Vec<_> = starts
         .map(|at_s| (at_s + BUCKET_S / 2.0, timeline.p99_ms(&(at_s..at_s + BUCKET_S))))
         .collect();

@@ -6,10 +6,12 @@
 mod balancing;
 mod chart;
 mod database;
+mod outcome;
 mod reboot;
 mod redis;
 mod scenario;
 mod table;
+mod traffic;
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -76,7 +78,7 @@ fn run() -> Result<()> {
 }
 
 fn print_summary(items: &[String]) {
-    println!("\nSummary (all checks passed):\n{}", items.join("\n"));
+    println!("\nSummary (no client saw an error, and no write was lost):\n{}", items.join("\n"));
 }
 
 /// Exits without the teardown, so that the cluster stays up.
