@@ -549,7 +549,17 @@ impl Cluster {
 
     /// Migrates a task and waits for completion. Fails if the migration is rejected or aborted.
     pub fn migrate_and_wait(&self, task: &str, target: &str) -> Result<Migration> {
-        let migration = self.wait_for_migration(&self.migrate(task, target)?)?;
+        self.migrate_and_wait_with(task, target, &[])
+    }
+
+    /// Like [`Cluster::migrate_and_wait`], with extra `clusterctl migrate` flags.
+    pub fn migrate_and_wait_with(
+        &self,
+        task: &str,
+        target: &str,
+        flags: &[&str],
+    ) -> Result<Migration> {
+        let migration = self.wait_for_migration(&self.migrate_with(task, target, flags)?)?;
         ensure!(
             migration.phase == "cleaned",
             "migration ended in phase {}: {}",

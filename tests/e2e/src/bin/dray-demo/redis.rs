@@ -1,5 +1,5 @@
 //! Redis demo: while a client increments a counter over one connection, Redis is migrated, the Raft
-//! leader is killed, and Redis is migrated back.
+//! leader is killed, and Redis is migrated back with the other engine.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use dray_e2e::client::{CounterClient, REQUEST_INTERVAL};
 use dray_e2e::cluster::{Cluster, repository};
 
-use crate::scenario::{QUIET_PERIOD, ScenarioResult, TimedMigration};
+use crate::scenario::{QUIET_PERIOD, ScenarioResult, TimedMigration, engine_name};
 
 const TASK: &str = "redis-0";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -16,13 +16,13 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<ScenarioResul
     let (client, home, away) = start(cluster, log)?;
     let mut migrations = Vec::new();
     std::thread::sleep(QUIET_PERIOD);
-    migrations.push(migrate(cluster, &away, log)?);
+    migrations.push(migrate(cluster, &away, &[], log)?);
     client.wait_for_progress(REPLY_TIMEOUT)?;
 
     let killed = kill_leader(cluster, log)?;
     client.wait_for_progress(REPLY_TIMEOUT)?;
 
-    migrations.push(migrate(cluster, &home, log)?);
+    migrations.push(migrate(cluster, &home, &["--engine", "criu"], log)?);
     client.wait_for_progress(REPLY_TIMEOUT)?;
     std::thread::sleep(QUIET_PERIOD);
     let tally = client.stop();
@@ -34,7 +34,7 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<ScenarioResul
             "{} increments over 1 connection; the counter is {}",
             tally.requests, tally.last
         ),
-        summary: format_summary(&killed),
+        summary: format_summary(&killed, &migrations),
         migrations,
         tally,
     })
@@ -64,9 +64,14 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<(CounterClient, String
     Ok((client, task.node, away))
 }
 
-fn migrate(cluster: &Cluster, target: &str, log: &dyn Fn(&str)) -> Result<TimedMigration> {
-    log(&format!("clusterctl migrate {TASK} --to {target}"));
-    TimedMigration::record(|| cluster.migrate_and_wait(TASK, target))
+fn migrate(
+    cluster: &Cluster,
+    target: &str,
+    flags: &[&str],
+    log: &dyn Fn(&str),
+) -> Result<TimedMigration> {
+    log(format!("clusterctl migrate {TASK} --to {target} {}", flags.join(" ")).trim_end());
+    TimedMigration::record(|| cluster.migrate_and_wait_with(TASK, target, flags))
 }
 
 /// Kills the Raft leader, waits for a new one, and returns the name of the killed scheduler.
@@ -84,8 +89,16 @@ fn kill_leader(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<String> {
     Ok(leader)
 }
 
-fn format_summary(killed: &str) -> String {
+fn format_summary(killed: &str, migrations: &[TimedMigration]) -> String {
+    let freezes: Vec<String> = migrations
+        .iter()
+        .map(|TimedMigration { migration, .. }| {
+            format!("{} ms with {}", migration.freeze_us / 1000, engine_name(migration))
+        })
+        .collect();
+
     format!(
-        "Live migration: Redis migrated to another node and back while a client incremented a counter over one TCP\n  connection. In between, the Raft leader ({killed}) was killed. No increment was lost or duplicated, and the\n  client never had to reconnect."
+        "Live migration: Redis migrated to another node and back while a client incremented a counter over one TCP\n  connection. In between, the Raft leader ({killed}) was killed. No increment was lost or duplicated, and the\n  client never had to reconnect. Redis was frozen for {}.",
+        freezes.join(", and for ")
     )
 }

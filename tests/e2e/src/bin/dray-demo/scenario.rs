@@ -94,6 +94,15 @@ impl ScenarioResult {
     }
 }
 
+/// Returns the name of the engine that has performed a migration, as the documentation spells it.
+pub(crate) fn engine_name(migration: &Migration) -> &str {
+    match migration.engine.as_str() {
+        "prerestore" => "pre-restore",
+        "criu" => "CRIU",
+        other => other,
+    }
+}
+
 /// Runs `clusterctl ui` until the result is dropped, and prints its link. The demo also works
 /// without the console.
 pub(crate) fn serve_console(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Background> {

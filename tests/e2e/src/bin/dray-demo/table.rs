@@ -3,13 +3,15 @@
 use comfy_table::{Table, presets};
 use dray_e2e::view::Migration;
 
-use crate::scenario::{ScenarioResult, TimedMigration};
+use crate::scenario::{ScenarioResult, TimedMigration, engine_name};
 
 const PHASES: [&str; 6] = ["reserved", "prepared", "frozen", "committed", "resumed", "cleaned"];
 
-/// The steps that account for most of the freeze time, as (row label, step name).
-const STEPS: [(&str, &str); 3] = [
+/// The steps that account for most of the freeze time, as (row label, step name). Only
+/// pre-restore describes processes, and only CRIU dumps them.
+const STEPS: [(&str, &str); 4] = [
     ("  describe processes", "describe"),
+    ("  dump processes", "dump"),
     ("  transfer state", "transfer"),
     ("  restore processes", "restore processes"),
 ];
@@ -32,6 +34,7 @@ pub(crate) fn build(results: &[ScenarioResult]) -> Table {
         format!("{} {}\n{} → {}", m.name, m.task, m.source, m.target)
     }));
 
+    table.add_row(stat_row("engine", &|m| engine_name(m).to_owned()));
     for pair in PHASES.windows(2) {
         let took = |m: &Migration| between(m, pair[0], pair[1]).unwrap_or_else(|| "-".into());
         table.add_row(stat_row(&format!("{} → {}", pair[0], pair[1]), &took));
