@@ -1,5 +1,5 @@
-//! Checks the documentation: the tutorial's commands work, links resolve, and the configuration
-//! reference is complete.
+//! Checks the documentation: the commands of the tutorial and the README work, links resolve, and
+//! the configuration reference is complete.
 
 use std::fs::{self, read_to_string};
 use std::path::{Path, PathBuf};
@@ -41,6 +41,30 @@ fn tutorial_works() -> Result<()> {
             }
         }
 
+        Ok(())
+    })
+}
+
+#[test]
+fn readme_tour_works() -> Result<()> {
+    let page = read_to_string(repository().join("README.md"))?;
+    let (_, tour) = page.split_once("## A short tour").context("README.md has no tour")?;
+    let blocks = tour.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+    // The third block needs real machines.
+    let script: String = blocks.take(2).collect();
+
+    with_cluster("readme", THREE_NODES, |cluster| {
+        let home = tempfile::tempdir()?;
+        let path = format!("{}:{}", built_binaries_dir()?.display(), std::env::var("PATH")?);
+        let output = Command::new("bash")
+            .args(["-exc", &script])
+            .current_dir(repository())
+            .env("PATH", path)
+            .env("HOME", home.path())
+            .env("DRAY_LOCAL_DIR", cluster.dir())
+            .output()?;
+
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     })
 }

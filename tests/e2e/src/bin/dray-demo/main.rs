@@ -13,17 +13,24 @@ mod scenario;
 mod table;
 mod traffic;
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, with_cluster};
+use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, repository, with_cluster};
 use dray_e2e::interrupt;
 use scenario::ScenarioResult;
 
 const NAME: &str = "demo";
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 const STARTING: &str = "clusterctl local up: starting a cluster of 3 schedulers and 3 nodes";
+const NEXT_STEPS: &str = "  clusterctl image import target/images/redis.tar
+  clusterctl apply -f examples/redis.yaml
+  clusterctl migrate redis-0
+
+`clusterctl ui` serves the web console, and `clusterctl local down` removes the cluster.
+\"A short tour\" in README.md has more commands, and docs/tutorial.md explains them.";
 
 fn main() -> ExitCode {
     match run() {
@@ -73,8 +80,7 @@ fn run() -> Result<()> {
     log("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are \
          left behind");
     print_summary(&summary);
-
-    Ok(())
+    print_next_steps(None)
 }
 
 fn print_summary(items: &[String]) {
@@ -84,16 +90,28 @@ fn print_summary(items: &[String]) {
 /// Exits without the teardown, so that the cluster stays up.
 fn exit_and_keep(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
-    let dir = cluster.dir().display();
-    let binaries = built_binaries_dir()?;
-    println!(
-        "\nThe cluster is still up:\n  export DRAY_LOCAL_DIR={dir} PATH={}:$PATH",
-        binaries.display()
-    );
-    println!(
-        "  clusterctl ui            # the web console\n  clusterctl local down    # removes the cluster"
-    );
+    print_next_steps(Some(cluster.dir()))?;
     std::process::exit(0)
+}
+
+/// Prints commands to try, on the cluster in `kept_dir` or else on a new one.
+fn print_next_steps(kept_dir: Option<&Path>) -> Result<()> {
+    // sudo replaces PATH, so `sudo clusterctl` wouldn't find the binary.
+    println!("\nWhat to try next. A local cluster needs root, so run `sudo -s` first, and then:\n");
+    println!("  cd \"{}\"", repository().canonicalize()?.display());
+    println!("  export PATH=\"{}:$PATH\"", built_binaries_dir()?.display());
+    match kept_dir {
+        Some(dir) => {
+            println!(
+                "  export DRAY_LOCAL_DIR={}    # the demo's cluster is still up",
+                dir.display()
+            );
+        }
+        None => println!("  clusterctl local up"),
+    }
+
+    println!("{NEXT_STEPS}");
+    Ok(())
 }
 
 /// Runs the Redis and PostgreSQL scenarios, prints their statistics and verifies the results.
