@@ -154,13 +154,10 @@ fn lease_expiry_freezes_and_renewal_thaws() {
     let mut next = || events.next_within(TEST_TIMEOUT).expect("in time").expect("alive");
     assert!(matches!(next(), ShimEvent::State { .. }));
 
-    let begun = std::time::Instant::now();
-    container.lease(Some(boot_ms() + 150)).expect("lease");
+    let expires_ms = boot_ms() + 150;
+    container.lease(Some(expires_ms)).expect("lease");
     assert_eq!(next(), ShimEvent::Fenced);
-    assert!(
-        begun.elapsed() >= Duration::from_millis(150),
-        "must not be fenced before the lease expires"
-    );
+    assert!(boot_ms() >= expires_ms, "must not be fenced before the lease expires");
     assert!(bundle.cgroup.is_frozen().expect("freezer"));
     assert!(container.status().expect("status").fenced);
 
