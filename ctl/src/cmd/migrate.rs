@@ -49,8 +49,8 @@ Examples:
   # Print the result as JSON
   clusterctl migrate redis-0 --to node-2 -o json
 
---mode, --downtime-budget, --max-downtime, --copy-timeout, --on-timeout and --bandwidth override
-the workload's `migration` settings for this migration. See docs/migration.md.
+--mode, --downtime-budget, --max-downtime, --copy-timeout, --on-timeout, --bandwidth, --engine and
+--verify override the workload's `migration` settings for this migration. See docs/migration.md.
 
 Each node handles a limited number of concurrent migrations, so a migration may be queued. Use
 `clusterctl get migrations -w` to watch migrations and `clusterctl cancel` to cancel one.

@@ -41,8 +41,8 @@ Examples:
   clusterctl user set alice --allow-certificate
   clusterctl cluster certificate --user alice --dir alice
 
-A certificate is for clients that can't send a token. It is valid until the cluster key is
-rotated.";
+A certificate is for clients that can't send a token. It is valid for --ttl, or until the cluster
+key is rotated.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = ROTATE_HELP)]
