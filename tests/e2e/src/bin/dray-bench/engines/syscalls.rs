@@ -13,9 +13,9 @@ use super::Sample;
 pub(super) fn in_freeze(migrate: impl FnOnce() -> Result<Sample>) -> Result<u32> {
     let dir = tempfile::tempdir()?;
     let perf = |arguments: &str| {
-        // perf hangs if it can't open its event.
+        // perf hangs if it can't open its event. It also mounts tracefs, and leaves it mounted.
         let mut command = Command::new("timeout");
-        command.args(["--signal=KILL", "1m", "perf"]);
+        command.args(["--signal=KILL", "1m", "unshare", "--mount", "perf"]);
         command.current_dir(dir.path()).args(arguments.split(' '));
         command
     };
