@@ -4,6 +4,7 @@ usage: install-conda-package.py PACKAGE PREFIX
 """
 
 import asyncio
+import os
 import sys
 
 from rattler import VirtualPackage, install, solve
@@ -15,3 +16,5 @@ async def main(package, prefix):
 
 
 asyncio.run(main(*sys.argv[1:]))
+# rattler's threads may still use the interpreter while it shuts down, which crashes it.
+os._exit(0)
