@@ -31,12 +31,24 @@ pub(crate) struct TestCluster {
     pub(crate) addresses: BTreeMap<u64, SocketAddr>,
     processes: BTreeMap<u64, Child>,
     snapshot_entries: u64,
+    loss_ms: u64,
 }
 
 impl TestCluster {
     /// Starts a cluster of three voters that take snapshots often.
     pub(crate) fn start() -> TestCluster {
         TestCluster::prepare(3, 500).started()
+    }
+
+    /// Like [`TestCluster::start`], but a fake agent stays live through a slow step.
+    pub(crate) fn start_without_node_loss() -> TestCluster {
+        let mut lab = TestCluster::prepare(3, 500);
+        lab.loss_ms = 120_000;
+        for id in lab.ids() {
+            lab.configure(id);
+        }
+
+        lab.started()
     }
 
     /// Starts a single scheduler and returns the channel of the user `admin`.
@@ -59,7 +71,8 @@ impl TestCluster {
         fs::write(directory.path().join("ca.pem"), key.root()).unwrap();
 
         let (addresses, processes) = Default::default();
-        let mut lab = TestCluster { directory, key, addresses, processes, snapshot_entries };
+        let mut lab =
+            TestCluster { directory, key, addresses, processes, snapshot_entries, loss_ms: 2000 };
         for id in 1..=voters {
             lab.change_address(id);
         }
@@ -194,7 +207,8 @@ impl TestCluster {
     }
 
     fn configure(&self, id: u64) {
-        let snapshot_entries = self.snapshot_entries;
+        let TestCluster { snapshot_entries, loss_ms, .. } = self;
+        let lease_ms = loss_ms / 2;
         fs::create_dir_all(self.data_dir(id)).unwrap();
         if !self.key_file(id).exists() {
             self.key.save(&self.key_file(id)).unwrap();
@@ -203,7 +217,7 @@ impl TestCluster {
         let text = format!(
             "id = {id}\ndata_dir = {data:?}\nlisten = \"{listen}\"\nunix_socket = {socket:?}\n\
              cluster_cidr = \"10.88.0.0/16\"\nkey_file = {key:?}\n\
-             [timing]\nheartbeat_ms = 200\nlease_ms = 1000\nloss_ms = 2000\nsnapshot_entries = {snapshot_entries}\n",
+             [timing]\nheartbeat_ms = 200\nlease_ms = {lease_ms}\nloss_ms = {loss_ms}\nsnapshot_entries = {snapshot_entries}\n",
             data = self.data_dir(id),
             listen = self.addresses[&id],
             socket = self.unix_socket(id),
