@@ -4,10 +4,10 @@
 
 mod posix;
 
-use std::fs;
 use std::io;
 use std::time::Duration;
 
+use dray_linux::clock::ClockOffsets;
 use dray_process::kernel::KernelStruct;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -40,14 +40,16 @@ pub(crate) struct IntervalTimer {
 impl Clocks {
     /// Reads the clocks of the kernel itself.
     pub(crate) fn of_host() -> io::Result<Self> {
-        let own =
-            Self { monotonic_ns: now_ns(ClockId::Monotonic), boot_ns: now_ns(ClockId::Boottime) };
-        Ok(own.minus(Self::offsets_of(std::process::id().cast_signed())?))
+        let offsets = ClockOffsets::of(std::process::id().cast_signed())?;
+        Ok(Self {
+            monotonic_ns: now_ns(ClockId::Monotonic).saturating_sub(offsets.monotonic_ns),
+            boot_ns: now_ns(ClockId::Boottime).saturating_sub(offsets.boot_ns),
+        })
     }
 
     /// Reads the clocks as a process sees them.
     pub(crate) fn of(pid: i32) -> io::Result<Self> {
-        let offsets = Self::offsets_of(pid)?;
+        let offsets = ClockOffsets::of(pid)?;
         let host = Self::of_host()?;
         Ok(Self {
             monotonic_ns: host.monotonic_ns + offsets.monotonic_ns,
@@ -86,19 +88,6 @@ impl Clocks {
         call!(script, setns(SCRATCH_FD, libc::CLONE_NEWTIME));
         call!(script, close(SCRATCH_FD));
     }
-
-    fn offsets_of(pid: i32) -> io::Result<Self> {
-        let text = fs::read_to_string(format!("/proc/{pid}/timens_offsets"))?;
-        let numbers: Vec<i64> = text.split_ascii_whitespace().flat_map(str::parse).collect();
-        let [monotonic_s, monotonic_ns, boot_s, boot_ns] = numbers[..] else {
-            return Err(io::ErrorKind::InvalidData.into());
-        };
-
-        Ok(Self {
-            monotonic_ns: monotonic_s * SECOND_NS + monotonic_ns,
-            boot_ns: boot_s * SECOND_NS + boot_ns,
-        })
-    }
 }
 
 impl IntervalTimer {
@@ -110,7 +99,7 @@ impl IntervalTimer {
         let deadline = if is_armed(signal_struct, "real_timer")? {
             let on_host: u64 = signal_struct.get("real_timer._softexpires")?;
             Duration::from_nanos(
-                on_host.saturating_add_signed(Clocks::offsets_of(*pid)?.monotonic_ns),
+                on_host.saturating_add_signed(ClockOffsets::of(*pid)?.monotonic_ns),
             )
         } else if interval.is_zero() {
             return Ok(None);

@@ -11,6 +11,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dray_linux::clock::ClockOffsets;
 use dray_linux::process::is_gone;
 use dray_process::freezer::Freezer;
 use dray_process::kernel::{KernelThread, SMALL_FILE_BYTES_MAX, small_files};
@@ -24,7 +25,6 @@ use identity::ProcessIdentities;
 
 mod identity;
 
-const SECOND_NS: i64 = 1_000_000_000;
 /// The unit of the start time in `/proc/PID/stat`.
 const TICK_NS: u64 = 10_000_000;
 
@@ -160,7 +160,7 @@ fn path_if_lock_file(link: &Path, identities: &ProcessIdentities) -> io::Result<
 
 /// Reads what a container's processes see of each other in their PID and time namespaces.
 fn read_identities(init: i32, pids: &[i32]) -> io::Result<ProcessIdentities> {
-    let offset_ns = boot_clock_offset_ns(init)?;
+    let offset_ns = ClockOffsets::of(init)?.boot_ns;
 
     let mut start_ticks = BTreeMap::new();
     for &pid in pids {
@@ -172,16 +172,6 @@ fn read_identities(init: i32, pids: &[i32]) -> io::Result<ProcessIdentities> {
     }
 
     Ok(ProcessIdentities { boot_seconds: boot_seconds(offset_ns)?, start_ticks })
-}
-
-/// Returns what a process's time namespace adds to `CLOCK_BOOTTIME` (time_namespaces(7)).
-fn boot_clock_offset_ns(pid: i32) -> io::Result<i64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/timens_offsets"))?;
-    let numbers: Vec<i64> = text.split_ascii_whitespace().flat_map(str::parse).collect();
-    let [_, _, seconds, nanoseconds] = numbers[..] else {
-        return Err(ErrorKind::InvalidData.into());
-    };
-    Ok(seconds.saturating_mul(SECOND_NS).saturating_add(nanoseconds))
 }
 
 /// Returns the `btime` that `/proc/stat` shows in a time namespace with this offset.
@@ -289,10 +279,10 @@ mod tests {
 
     #[test]
     fn boot_time_agrees_with_the_kernel() {
-        let offset_ns = boot_clock_offset_ns(std::process::id().cast_signed()).unwrap();
+        let offset_ns = ClockOffsets::of(std::process::id().cast_signed()).unwrap().boot_ns;
         let btime = procfs::boot_time_secs().unwrap();
         assert_eq!(boot_seconds(offset_ns).unwrap(), btime);
-        assert_eq!(boot_seconds(offset_ns + 5 * SECOND_NS).unwrap(), btime - 5);
-        assert_eq!(boot_seconds(offset_ns - 5 * SECOND_NS).unwrap(), btime + 5);
+        assert_eq!(boot_seconds(offset_ns + 5_000_000_000).unwrap(), btime - 5);
+        assert_eq!(boot_seconds(offset_ns - 5_000_000_000).unwrap(), btime + 5);
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use dray_linux::clock::ClockOffsets;
 use dray_process::kernel::KernelStruct;
 use rustix::time::ClockId;
 use serde::{Deserialize, Serialize};
@@ -145,7 +146,7 @@ impl Expiry {
         let base = timer.follow("it.real.timer.base", "hrtimer_clock_base")?;
         let base_clock = base.get("clockid")?;
         let host = Clocks::of_host()?;
-        let offsets = Clocks::offsets_of(pid)?;
+        let offsets = ClockOffsets::of(pid)?;
         let (now_ns, offset_ns) = match base_clock {
             libc::CLOCK_MONOTONIC => (host.monotonic_ns, offsets.monotonic_ns),
             libc::CLOCK_BOOTTIME => (host.boot_ns, offsets.boot_ns),
