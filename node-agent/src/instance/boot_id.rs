@@ -14,6 +14,7 @@ use dray_linux::error::OsContext as _;
 use dray_model::ids::InstanceId;
 
 use super::generation::random_uuid;
+use crate::files::remove_file;
 use crate::machine::Machine;
 
 /// Returns the file with an instance's boot ID. Chooses a random ID if the instance has none.
@@ -45,11 +46,7 @@ pub(crate) fn restore_boot_id(machine: &Machine, id: &InstanceId, boot_id: &str)
 /// Removes the boot ID of an instance that has no processes left, so that its next start gets a new
 /// one.
 pub(crate) fn remove_boot_id(machine: &Machine, id: &InstanceId) -> Result<()> {
-    let file = boot_id_file(machine, id);
-    match fs::remove_file(&file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => Ok(removed.path_context("remove", &file)?),
-    }
+    remove_file(&boot_id_file(machine, id))
 }
 
 fn boot_id_file(machine: &Machine, id: &InstanceId) -> PathBuf {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use dray_linux::BOOT_ID_PATH;
 use dray_linux::error::OsContext as _;
 use dray_migration::verify::VerifyMode;
 use dray_model::address::ID_RANGE;
@@ -241,7 +242,7 @@ fn default_reserved_ports() -> Vec<u16> {
 }
 
 fn default_boot_id_file() -> PathBuf {
-    "/proc/sys/kernel/random/boot_id".into()
+    BOOT_ID_PATH.into()
 }
 
 fn default_cgroup() -> PathBuf {

@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, ensure};
+use dray_linux::BOOT_ID_PATH;
 use dray_model::devices::{DEVICE_NUMBERS, DeviceRange};
 use dray_volume::CHOSEN_MINORS;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -91,5 +92,5 @@ pub(crate) fn any_loop_minor() -> u32 {
 
 /// Identifies the running kernel, which several nodes may share.
 pub(crate) fn kernel_id() -> Result<String> {
-    Ok(read("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    Ok(read(BOOT_ID_PATH)?.trim().to_owned())
 }
