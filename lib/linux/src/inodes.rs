@@ -50,8 +50,16 @@ impl InodeGoal {
 /// # Errors
 /// Fails if `device` is no block device.
 pub fn ext4_settings(device: u64) -> io::Result<PathBuf> {
+    Ok(Path::new("/sys/fs/ext4").join(block_device_name(device)?))
+}
+
+/// Returns the kernel's name of the block device with this number, such as `loop7`.
+///
+/// # Errors
+/// Fails if `device` is no block device.
+pub fn block_device_name(device: u64) -> io::Result<String> {
     let disk = fs::read_link(format!("/sys/dev/block/{}:{}", major(device), minor(device)))?;
-    Ok(Path::new("/sys/fs/ext4").join(disk.file_name().unwrap_or_default()))
+    Ok(disk.file_name().unwrap_or_default().to_string_lossy().into_owned())
 }
 
 /// Creates a file without a name on the file system of `dir`. linkat(2) can give it one.

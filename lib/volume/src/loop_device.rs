@@ -19,6 +19,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dray_linux::inodes::block_device_name;
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, flock, major, makedev, minor, mknodat};
 use rustix::io::Errno;
 use thiserror::Error;
@@ -243,10 +244,8 @@ pub(crate) fn attachment_number(device: u64) -> Result<u64, VolumeIoError> {
 
 /// Opens the loop device with this device number for reading.
 pub(crate) fn open_by_number(device: u64) -> io::Result<File> {
-    let (major, minor) = (major(device), minor(device));
-    let disk = fs::read_link(format!("/sys/dev/block/{major}:{minor}"))?;
-    let name = disk.file_name().unwrap_or_default().to_string_lossy();
-    open_node(&name, (major, minor), OpenOptions::new().read(true))
+    let name = block_device_name(device)?;
+    open_node(&name, (major(device), minor(device)), OpenOptions::new().read(true))
 }
 
 /// Locks an image through a descriptor of its own: a loop device keeps the one that it is given,
