@@ -121,6 +121,12 @@ pub fn is_traced(pid: i32) -> bool {
     field(pid, "TracerPid:").is_some_and(|tracer| tracer != "0")
 }
 
+/// Reads a size from `/proc/PID/status`, such as `VmRSS:`.
+pub fn status_kib(pid: i32, name: &str) -> Result<u64> {
+    let value = field(pid, name).with_context(|| format!("no {name} in /proc/{pid}/status"))?;
+    Ok(value.trim_end_matches(" kB").parse()?)
+}
+
 /// Reads one field of `/proc/PID/status`.
 pub(crate) fn field(pid: i32, name: &str) -> Option<String> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;

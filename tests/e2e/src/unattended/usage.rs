@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use dray_linux::mountinfo;
 
 use super::growth::{Resource, UsageHistory, UsageSample};
 use crate::cluster::Cluster;
 use crate::cluster::leaks::ClusterMarkers;
-use crate::process;
+use crate::process::status_kib;
 
 /// Adds what a cluster uses now to its history. All daemons must be running.
 pub fn record_usage(cluster: &Cluster, history: &mut UsageHistory) -> Result<()> {
@@ -50,17 +51,11 @@ fn process_usage(pid: i32) -> Result<Vec<(Resource, u64)>> {
     Ok(vec![(Resource::MemoryKib, memory_kib), (Resource::Descriptors, descriptors)])
 }
 
-fn status_kib(pid: i32, name: &str) -> Result<u64> {
-    let value = process::field(pid, name);
-    let value = value.with_context(|| format!("no {name} in /proc/{pid}/status"))?;
-    Ok(value.trim_end_matches(" kB").parse()?)
-}
-
 /// Counts the mounts below `dirs` in the mount namespace of a process.
 fn count_mounts(pid: &str, dirs: &[&Path]) -> Result<u64> {
     let path = format!("/proc/{pid}/mountinfo");
     let table = std::fs::read_to_string(&path).context(path)?;
 
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new);
+    let points = mountinfo::mounts(&table).map(|mount| mount.point);
     Ok(points.filter(|point| dirs.iter().any(|dir| point.starts_with(dir))).count() as u64)
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::built_binary;
+use dray_e2e::process::status_kib;
 use dray_local::Layout;
 use serde_json::{Value, json};
 
@@ -251,10 +252,5 @@ pub(crate) fn resident_mib(pid: u64) -> Result<f64> {
 }
 
 fn status_mib(pid: u64, field: &str) -> Result<f64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = status
-        .lines()
-        .find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok());
-    kib.map(|kib: f64| kib / 1024.0)
-        .with_context(|| format!("{field} not found in the process status"))
+    Ok(status_kib(i32::try_from(pid)?, field)? as f64 / 1024.0)
 }
