@@ -43,8 +43,9 @@ pub(super) struct ApplyOptions {
     pub(super) write: WriteOptions,
     /// What happens to a secret or config that exists. By default, it is replaced.
     pub(super) mode: Option<PutMode>,
-    /// Pull images even for a dry run.
-    pub(super) pull: bool,
+    /// Whether this dry run only checks a real run that follows. It then pulls images, and its
+    /// results must not reach the caller.
+    pub(super) is_precheck: bool,
     /// Workloads that are applied next. They pick up changed secrets then, in one revision with
     /// their other changes.
     pub(super) deferred: BTreeSet<WorkloadName>,
@@ -216,7 +217,7 @@ impl Api {
         let (after, reply) = written.map_err(|refusal| origin.write_error(refusal, &order))?;
         let replies = replies_by_item(reply, order)?;
         // A dry run that leaves a secret unchanged confirms the secret's value to the caller.
-        if is_dry_run {
+        if is_dry_run && !options.is_precheck {
             self.audit_revealed_secrets(items, &replies).await?;
         }
 
@@ -228,7 +229,7 @@ impl Api {
     }
 
     /// Pulls the items' images, and has nodes check their containers. A dry run pulls only with
-    /// [`ApplyOptions::pull`]. Returns the warnings of each item.
+    /// [`ApplyOptions::is_precheck`]. Returns the warnings of each item.
     async fn pull_and_check(
         &self,
         items: &[Item],
@@ -237,7 +238,7 @@ impl Api {
         progress: Option<&Sender<wire::ApplyResponse>>,
     ) -> Result<Vec<Vec<String>>, Status> {
         let mut warnings = vec![Vec::new(); items.len()];
-        if !options.write.validate_only || options.pull {
+        if !options.write.validate_only || options.is_precheck {
             self.pull_images(items, progress, &mut warnings)
                 .await
                 .map_err(|error| origin.combine_errors(vec![error]))?;

@@ -130,7 +130,8 @@ impl Deployment {
         let items = &self.project.items;
         // A dry run of the whole project finds errors and pulls the images before any object
         // changes.
-        self.apply(0..items.len(), ApplyOptions { pull: true, ..self.dry_run_options() }).await?;
+        let precheck = ApplyOptions { is_precheck: true, ..self.dry_run_options() };
+        self.apply(0..items.len(), precheck).await?;
 
         // Everything but the workloads is applied at once. The project's workloads are deferred:
         // they pick up changed secrets when they are applied below, so that each restarts only

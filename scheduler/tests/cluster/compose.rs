@@ -17,7 +17,7 @@ use wire::workload_service_client::WorkloadServiceClient;
 use crate::agent::propose;
 use crate::api::reason;
 use crate::calls::live_node;
-use crate::lab::{TestCluster, get, workload, workload_names};
+use crate::lab::{TestCluster, get, list, workload, workload_names};
 
 /// Builds a request with the service `db`, and `other` on line 4.
 fn request(other: &str) -> wire::ApplyComposeRequest {
@@ -100,6 +100,23 @@ async fn project_is_checked_and_applied_in_order() {
         open_calls.push(tenant.apply_compose(waiting.clone()).await.unwrap());
     }
     assert_eq!(reason(tenant.apply_compose(waiting).await.map(drop)), Reason::Overloaded);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_callers_dry_run_reveals_secrets() {
+    let (_lab, admin) = TestCluster::start_single().await;
+
+    deploy(&admin, request("")).await;
+    deploy(&admin, request("")).await;
+    assert!(!has_revealed_secret(&admin).await);
+
+    deploy(&admin, wire::ApplyComposeRequest { validate_only: true, ..request("") }).await;
+    assert!(has_revealed_secret(&admin).await);
+}
+
+async fn has_revealed_secret(channel: &Channel) -> bool {
+    let events = list::<wire::Event>(channel.clone()).await.unwrap();
+    events.iter().any(|event| event.reason == "Reveal")
 }
 
 /// Builds the request that deletes the project of [`request`].
