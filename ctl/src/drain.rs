@@ -31,6 +31,10 @@ const DRAINED: &str = "Drained";
 /// drained node. The drain ends up to this late, and each check lists the node's conntrack table.
 const CONNECTIONS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Delay before waiting again for a `Drained` condition that has failed although tasks can migrate.
+/// The leader needs up to a few seconds to notice that memory has become free.
+const FAILED_CONDITION_RETRY_DELAY: Duration = Duration::from_millis(250);
+
 const DRY_RUN_NOTE: &str = "migration blockers are from the last periodic check; to check a task \
                             now, run `clusterctl migrate TASK --dry-run`";
 
@@ -360,6 +364,10 @@ async fn wait_for_drain_end(client: &Client, node: &str) -> anyhow::Result<Drain
             plan.migrating.is_empty() && (has_condition_failed || !plan.blocked.is_empty());
         if is_node_lost || is_wait_futile {
             return Ok(DrainEnd { blocked: plan.blocked, is_node_lost });
+        }
+
+        if has_condition_failed {
+            tokio::time::sleep(FAILED_CONDITION_RETRY_DELAY).await;
         }
     }
 }

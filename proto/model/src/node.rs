@@ -70,6 +70,10 @@ pub struct Node {
     /// migratable tasks. Written by the leader's planner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_by_drain: Option<BTreeSet<TaskId>>,
+    /// The tasks that only measured load keeps on the draining node, with the reasons. Empty while
+    /// any other task can leave. Written by the leader's planner.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub blocked_by_load: BTreeMap<TaskId, String>,
     /// Node label changes made by users, which override the labels that the agent reports. `info`
     /// holds the merged result.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -135,6 +139,7 @@ impl Node {
             faults: BTreeMap::new(),
             unprobed: false,
             left_by_drain: None,
+            blocked_by_load: BTreeMap::new(),
             label_overrides: LabelChanges::new(),
             taints: BTreeSet::new(),
         }

@@ -221,6 +221,9 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::RecordDrainResult { node, blocked } => {
             draining::record_drain_result(state, node, blocked)
         }
+        Op::RecordBlockedByLoad { node, tasks } => {
+            draining::record_blocked_by_load(state, node, tasks)
+        }
         Op::Cordon { node } => draining::cordon(state, node),
         Op::Uncordon { node } => draining::uncordon(state, node),
         Op::Drain { node } => draining::drain(state, node),

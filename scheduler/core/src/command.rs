@@ -410,6 +410,12 @@ pub enum Op {
         /// The tasks that can't leave the node, with reasons.
         blocked: Vec<BlockedTask>,
     },
+    /// Records which tasks only measured load keeps on a draining node.
+    RecordBlockedByLoad {
+        node: NodeName,
+        /// The tasks, with reasons. They replace those recorded before.
+        tasks: BTreeMap<TaskId, String>,
+    },
     /// Fails a checkpoint that has exceeded its deadline.
     FailCheckpoint {
         name: CheckpointName,

@@ -10,7 +10,7 @@ mod task;
 mod workload;
 
 use dray_model::{Checkpoint, CheckpointPhase, Condition, Migration, MigrationPhase};
-pub use node::{DRAINED, drained, may_be_blocked_by_load, of_node};
+pub use node::{DRAINED, of_node};
 pub use task::of_task;
 pub use workload::{has_succeeded, next_run_ms, of_workload};
 

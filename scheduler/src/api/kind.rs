@@ -111,12 +111,6 @@ pub(super) trait Kind: Object + Send + Sync {
     fn enrich(_: &Api, _: &mut [Self]) -> impl Future<Output = ()> + Send {
         async {}
     }
-
-    /// Fails the pending conditions that only the leader knows to be futile. Waits call this
-    /// instead of the costlier [`Kind::enrich`].
-    fn fail_futile_conditions(_: &Api, _: &mut [Self]) -> impl Future<Output = ()> + Send {
-        async {}
-    }
 }
 
 /// Renders objects from one snapshot of the cluster state.
@@ -294,7 +288,7 @@ pub(super) fn render_conditions(conditions: Vec<Condition>) -> Vec<wire::Conditi
     conditions.into_iter().map(render_condition).collect()
 }
 
-pub(super) fn render_condition(condition: Condition) -> wire::Condition {
+fn render_condition(condition: Condition) -> wire::Condition {
     let Condition { kind, status, failed, reason, message } = condition;
     wire::Condition { r#type: kind.into(), status, failed, reason: reason.into(), message }
 }

@@ -21,9 +21,7 @@ use tonic::{Request, Response, Status};
 use wire::node_service_server::NodeService;
 
 use super::error::{check_violations, invalid, refusal_status, relayed};
-use super::kind::{
-    Field, Kind, View, created, if_match, reads, render_condition, render_conditions, spelled,
-};
+use super::kind::{Field, Kind, View, created, if_match, reads, render_conditions, spelled};
 use super::migrations::render_blocked;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
@@ -223,20 +221,6 @@ fn render_fallback(
     wire::DrainFallback { task: task.into(), method: method.into(), reason }
 }
 
-/// Returns a node's record and its condition `Drained`, if that is pending but measured loads may
-/// fail it.
-fn doubtful_drain<'s, 'm>(
-    state: &'s State,
-    message: &'m mut wire::Node,
-) -> Option<(&'s Node, &'m mut wire::Condition)> {
-    let name: NodeName = message.name().parse().ok()?;
-    let node = state.node(&name)?;
-    let drained = message.conditions.iter_mut().find(|one| one.r#type == conditions::DRAINED)?;
-
-    let is_pending = !drained.status && !drained.failed;
-    (is_pending && conditions::may_be_blocked_by_load(state, node)).then_some((node, drained))
-}
-
 impl Kind for wire::Node {
     const IS_NAMESPACED: bool = false;
 
@@ -311,28 +295,7 @@ impl Kind for wire::Node {
         node.draining
     }
 
-    /// A drain can also be blocked by the memory that is in use on the other nodes.
-    async fn fail_futile_conditions(api: &Api, nodes: &mut [wire::Node]) {
-        let state = api.stale_snapshot();
-        let doubtful: Vec<_> =
-            nodes.iter_mut().filter_map(|node| doubtful_drain(&state, node)).collect();
-        // A follower has to fetch the usage of every task for the loads.
-        if doubtful.is_empty() {
-            return;
-        }
-
-        let loads = usage::loads(&api.cluster).await;
-        for (node, condition) in doubtful {
-            let measured = conditions::drained(ClusterSnapshot::with_loads(&state, &loads), node);
-            if measured.failed {
-                *condition = render_condition(measured);
-            }
-        }
-    }
-
     async fn enrich(api: &Api, nodes: &mut [wire::Node]) {
-        Self::fail_futile_conditions(api, nodes).await;
-
         let added = with_metrics(&api.cluster, UsageDetail::Totals, |_, metrics, now_ms| {
             for node in nodes {
                 let total = node.name().parse().ok().and_then(|name| metrics.total(&name, now_ms));

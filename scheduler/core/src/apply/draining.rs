@@ -1,8 +1,9 @@
 //! Cordons and drains nodes. The planner moves the tasks of a draining node.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dray_model::ids::NodeName;
+use dray_model::ids::{NodeName, TaskId};
 use dray_model::maintenance::Maintenance;
 use dray_model::node::DrainDeadline;
 
@@ -46,6 +47,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
             node.drain_deadline = None;
             node.outage = None;
             node.left_by_drain = None;
+            node.blocked_by_load.clear();
             node.deleting = false;
         });
         daemons::reassign_slots(state);
@@ -161,5 +163,18 @@ pub(super) fn record_drain_result(
         node.left_by_drain = Some(blocked.iter().map(|one| one.task.clone()).collect())
     });
 
+    Ok(Reply::Done)
+}
+
+pub(super) fn record_blocked_by_load(
+    state: &mut State,
+    name: &NodeName,
+    tasks: &BTreeMap<TaskId, String>,
+) -> OpResult {
+    if !state.require_node(name)?.draining {
+        return Err(stale_assumption(format!("{name} is being drained")));
+    }
+
+    state.edit_node(name, |node| node.blocked_by_load.clone_from(tasks));
     Ok(Reply::Done)
 }

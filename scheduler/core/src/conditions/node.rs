@@ -17,18 +17,10 @@ pub const DRAINED: &str = "Drained";
 const BLOCKED_TASKS_NAMED: usize = 5;
 
 /// Returns a node's conditions: `Ready`, `Drained` and those of its probes.
-/// For a draining node, this simulates the whole drain, without measured loads.
+/// For a draining node, this simulates the whole drain.
 pub fn of_node(state: &State, node: &Node) -> Vec<Condition> {
     let probes = NodeProbe::CONDITIONS.map(|kind| probed(state, node, kind));
-    let drained = drained(ClusterSnapshot::new(state), node);
-    [ready(state, node), drained].into_iter().chain(probes).collect()
-}
-
-/// Whether measured loads may show that a pending drain is blocked. The leader, which plans with
-/// them, has then recorded that tasks can't leave. That record alone may be outdated.
-pub fn may_be_blocked_by_load(state: &State, node: &Node) -> bool {
-    node.left_by_drain.as_ref().is_some_and(|tasks| !tasks.is_empty())
-        && describe_active_migration(state, &node.name).is_none()
+    [ready(state, node), drained(state, node)].into_iter().chain(probes).collect()
 }
 
 fn probed(state: &State, node: &Node, kind: &'static str) -> Condition {
@@ -52,8 +44,7 @@ fn ready(state: &State, node: &Node) -> Condition {
 
 /// Returns the condition `Drained`. It is unmet while the drain is under way, and failed if waiting
 /// won't help: there is no drain, the node is lost, or the remaining tasks can't leave.
-pub fn drained(snapshot: ClusterSnapshot<'_>, node: &Node) -> Condition {
-    let state = snapshot.state();
+fn drained(state: &State, node: &Node) -> Condition {
     let name = &node.name;
     if !node.draining {
         return Condition::failed(DRAINED, "NotDraining", "the node is not being drained");
@@ -62,7 +53,14 @@ pub fn drained(snapshot: ClusterSnapshot<'_>, node: &Node) -> Condition {
         return Condition::failed(DRAINED, "Lost", "the node was lost while it was being drained");
     }
 
-    let DrainPlan { leaving, blocked, .. } = plan_drain(snapshot, name);
+    let DrainPlan { mut leaving, mut blocked, .. } = plan_drain(ClusterSnapshot::new(state), name);
+    // Only the leader knows the measured loads, so it records what they change.
+    for (task, reason) in &node.blocked_by_load {
+        if let Some(index) = leaving.iter().position(|other| other == task) {
+            blocked.push(BlockedTask { task: leaving.remove(index), reason: reason.clone() });
+        }
+    }
+
     let progress = format!("{} left to migrate from {name}", leaving.len());
 
     if let Some(migration) = describe_active_migration(state, name) {

@@ -7,7 +7,7 @@
 //! A drain lists the tasks that must leave as [`TimeSlot`]s, in the order in which they go. A slot
 //! has the task, its estimated transfer time, and the settings for its migration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{NodeName, TaskId};
@@ -17,6 +17,7 @@ use super::{Plan, PlannerConfig};
 use crate::command::{CheckpointRequest, Op};
 use crate::disruption_budget::DisruptionBudgets;
 use crate::migration_group::{Lane, LimitScope, failed_since};
+use crate::outcome::BlockedTask;
 use crate::place::{
     ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, idle_departure, plan_drain,
     time_slots, to_drain,
@@ -321,7 +322,7 @@ fn plan_restores_from_checkpoints(state: &State, plan: &mut Plan) {
 }
 
 /// Records in the Raft log, once, that a drain has finished, along with the tasks that can't leave
-/// the node.
+/// the node. Keeps the record of those that only measured load blocks up to date.
 fn plan_drain_result(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan) {
     let state = snapshot.state();
     let arrives = state.migrations().values().any(|m| m.target == node.name && m.is_undecided());
@@ -330,6 +331,19 @@ fn plan_drain_result(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Pla
     }
 
     let DrainPlan { leaving, blocked, .. } = plan_drain(snapshot.clone(), &node.name);
+
+    let tasks =
+        if blocked.is_empty() { BTreeMap::new() } else { blocked_by_load(snapshot, &node.name) };
+    // The reasons aren't compared, because they contain measurements, which change all the time.
+    if !tasks.keys().eq(node.blocked_by_load.keys()) {
+        let reason = if tasks.is_empty() {
+            "load no longer blocks the drain"
+        } else {
+            "load blocks the drain"
+        };
+        plan.push(Op::RecordBlockedByLoad { node: node.name.clone(), tasks }, reason);
+    }
+
     if leaving.is_empty()
         && node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect())
     {
@@ -338,6 +352,25 @@ fn plan_drain_result(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Pla
             "no more tasks can migrate",
         );
     }
+}
+
+/// Returns the tasks that could leave a node but for measured load, with the reasons, once no other
+/// task can leave. The steps planned so far are ignored, because their effects on the drain will
+/// show in the state.
+fn blocked_by_load(snapshot: &ClusterSnapshot<'_>, node: &NodeName) -> BTreeMap<TaskId, String> {
+    let state = snapshot.state();
+    let measured = plan_drain(ClusterSnapshot::with_loads(state, snapshot.loads()), node);
+    if !measured.leaving.is_empty() {
+        return BTreeMap::new();
+    }
+
+    let unmeasured = plan_drain(ClusterSnapshot::new(state), node);
+    measured
+        .blocked
+        .into_iter()
+        .filter(|blocked| unmeasured.leaving.contains(&blocked.task))
+        .map(|BlockedTask { task, reason }| (task, reason))
+        .collect()
 }
 
 /// Removes the records of deleted nodes.

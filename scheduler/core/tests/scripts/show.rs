@@ -135,6 +135,9 @@ pub(crate) fn op(op: &Op) -> String {
         Op::RecordDrainResult { node, blocked } => {
             format!("settle the drain of {node} with {} left", blocked.len())
         }
+        Op::RecordBlockedByLoad { node, tasks } => {
+            format!("record {} blocked by load on {node}", tasks.len())
+        }
         Op::Rebalance { chosen, .. } => {
             let each = chosen
                 .iter()

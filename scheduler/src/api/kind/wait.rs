@@ -53,14 +53,13 @@ impl Api {
             // dropped before the pause, so that waiting doesn't count.
             let turn = self.wait_for_turn().await;
             let check_started = Instant::now();
-            let Some((mut object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
+            let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
                 if is_deletion {
                     return Ok(Response::new(K::named(name)));
                 }
                 return Err(K::not_found(id));
             };
             drop(turn);
-            K::fail_futile_conditions(self, std::slice::from_mut(&mut object)).await;
 
             let verdict = match object.condition(condition) {
                 Some(found) => judge(&object, found),
