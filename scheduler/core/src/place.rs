@@ -39,7 +39,9 @@ pub use migration::{
     FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets,
     separation_warning,
 };
-pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
+pub(crate) use migration::{
+    TargetSelection, affinity_group, check_affinity_group, check_migrations, migration_constraints,
+};
 pub(crate) use migration::{check_allowed, check_preflight};
 pub(crate) use params::{best_tracking, checkpoint_params};
 pub(crate) use ranking::Ranking;

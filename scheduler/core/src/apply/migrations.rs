@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::{MigrationStats, PhaseTime};
 use dray_model::spec::MigrationOverrides;
-use dray_model::{Migration, MigrationPhase, MigrationReason};
+use dray_model::{Migration, MigrationPhase, MigrationReason, Task};
 
 use super::abort::abort_undecided;
 use super::{stale_assumption, volume_bases};
@@ -14,8 +14,7 @@ use crate::migration_group::{self, LimitScope, can_start, may_be_extended, may_b
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::{
-    ClusterSnapshot, FeasibleMigration, MigrationRequest, TargetSelection, check_migration,
-    check_migrations,
+    ClusterSnapshot, FeasibleMigration, TargetSelection, check_affinity_group, check_migrations,
 };
 use crate::refusal::Refusal;
 use crate::state::{MigrationResult, State};
@@ -75,11 +74,11 @@ pub(super) fn rebalance(
     }
 
     let mut ids = Vec::new();
-    for PlannedMigration { task, target, reason } in plan {
-        let planned = MigrationRequest { target: Some(target), ..MigrationRequest::new(task) };
-        if let Ok(feasible) = check_migration(&ClusterSnapshot::new(state), planned) {
+    for planned in plan {
+        for (task, feasible) in possible_migrations(state, plan, planned) {
+            let reason = &plan.iter().find(|other| other.task == task).unwrap_or(planned).reason;
             let id = state.next_migration();
-            put_requested(state, NewMigration { id, group: None, task, feasible, reason })?;
+            put_requested(state, NewMigration { id, group: None, task: &task, feasible, reason })?;
             ids.push(id);
         }
     }
@@ -89,6 +88,26 @@ pub(super) fn rebalance(
     }
 
     Ok(Reply::Migrations { ids })
+}
+
+/// Returns a planned migration and those of `plan` that its task needs for `affinity.with`, or none
+/// unless all of them are possible. One that has been requested already isn't possible again.
+fn possible_migrations(
+    state: &State,
+    plan: &[PlannedMigration],
+    planned: &PlannedMigration,
+) -> Vec<(TaskId, FeasibleMigration)> {
+    let Some(task) = state.task(&planned.task) else { return Vec::new() };
+    let available: Vec<&Task> = plan
+        .iter()
+        .filter(|other| other.target == planned.target)
+        .filter_map(|other| state.task(&other.task))
+        .collect();
+
+    let snapshot = ClusterSnapshot::new(state);
+    let overrides = MigrationOverrides::default();
+    check_affinity_group(&snapshot, task, &available, &planned.target, &overrides)
+        .unwrap_or_default()
 }
 
 /// Stores a new migration in the phase `Requested`, and links its task to it. Reserves what the

@@ -200,23 +200,21 @@ impl<'a> Planner<'a> {
     /// # Errors
     /// A user-facing reason why the balancer won't migrate the task.
     pub(super) fn check_migratable(&mut self, task: &'a Task) -> Result<Constraints, String> {
-        let constraints = self.check_migratable_with_partners(task)?;
-        if let Some(partner) = constraints.stranded_partners.first() {
-            return Err(format!("it can only migrate together with {partner} (`affinity.with`)"));
-        }
-        Ok(constraints)
+        self.check_migratable_in_group(task, &[])
     }
 
-    /// Like [`Planner::check_migratable`], for a caller that also migrates the task's
-    /// [`Constraints::stranded_partners`].
-    pub(super) fn check_migratable_with_partners(
+    /// Like [`Planner::check_migratable`], for a caller that migrates all tasks in `group` to the
+    /// same node.
+    pub(super) fn check_migratable_in_group(
         &mut self,
         task: &'a Task,
+        group: &[&Task],
     ) -> Result<Constraints, String> {
         self.check_not_deferred(task)?;
         let request = MigrationRequest::new(&task.id);
-        let (constraints, policy, source) =
+        let (mut constraints, policy, source) =
             migration_constraints(&self.snapshot, request).map_err(|why| why.to_string())?;
+        constraints.waive_partners(&task.id, group);
         check_preflight(task).map_err(|why| why.to_string())?;
         // Charge the search budget for `migration_constraints`. It visits every node if the task
         // has a topology spread, and otherwise takes a small, fixed effort.
@@ -238,7 +236,7 @@ impl<'a> Planner<'a> {
             Err(format!("the drain of {} is responsible for migrating it", source.name))
         } else if source.silent || !self.has_required_metrics(&source.name) {
             Err(format!("{} has reported no recent metrics", source.name))
-        } else if let Some(follower) = self.follower_left_behind(task, &source.name) {
+        } else if let Some(follower) = self.follower_left_behind(task, &source.name, group) {
             Err(format!(
                 "{follower} must run with it (`affinity.with`); migrate both with `clusterctl \
                  migrate --group`"
@@ -283,15 +281,24 @@ impl<'a> Planner<'a> {
 
     /// Returns a workload that must run on the same node as `task` (`affinity.with`), and whose
     /// rule would break if `task` left. `None` if the node violates the task's own placement rules,
-    /// which take precedence.
-    fn follower_left_behind(&self, task: &Task, node: &NodeName) -> Option<&WorkloadName> {
+    /// which take precedence. The workloads in `group` migrate too, so they don't count.
+    fn follower_left_behind(
+        &self,
+        task: &Task,
+        node: &NodeName,
+        group: &[&Task],
+    ) -> Option<&WorkloadName> {
         let name = &task.id.workload;
         let is_last = self.snapshot.count(node, name, Horizon::AfterDepartures) <= 1;
         if !is_last {
             return None;
         }
 
-        let follower = self.snapshot.workloads_on(node).find(|other| {
+        let mut staying = self
+            .snapshot
+            .workloads_on(node)
+            .filter(|other| group.iter().all(|member| member.id.workload != **other));
+        let follower = staying.find(|other| {
             let other = self.state.workload(other);
             other.is_some_and(|other| other.spec.template.affinity.with.contains(name))
         })?;

@@ -10,7 +10,9 @@ use dray_model::{MigrationReason, Node, Task, TaskPhase, Template, Workload, Wor
 
 use super::planner::{Planner, violates_labels_or_taints};
 use crate::load::{COST_KNEE, NodeLoad};
-use crate::place::{Constraints, Horizon, Ranking, SoftRulePenalty, TaskRequirements};
+use crate::place::{
+    Constraints, Horizon, Ranking, SoftRulePenalty, TaskRequirements, affinity_group,
+};
 use crate::refusal::PlacementBlocker;
 use crate::state::State;
 
@@ -152,63 +154,86 @@ pub(super) fn migrate_away<'a>(
     task: &'a Task,
     reason: &MigrationReason,
 ) -> Result<(), String> {
-    let constraints = planner.check_migratable_with_partners(task)?;
+    let constraints = planner.check_migratable(task)?;
     let ranking = planner.rank(constraints);
     let target =
         ranking.nodes().find(|node| planner.is_eligible_target(&ranking.constraints, node));
-    let target = target.ok_or_else(|| format!("no other node can run it: {}", ranking.tally()))?;
-    if !ranking.constraints.stranded_partners.is_empty() {
-        return migrate_with_partners(planner, task, &ranking, reason);
-    }
+    let Some(target) = target else {
+        // Only a task whose node no longer suits it, for example because of a taint, takes others
+        // along.
+        if ranking.constraints.has_partners() && violates_labels_or_taints(planner.state, task) {
+            return migrate_affinity_group(planner, task, ranking.constraints, reason);
+        }
+        return Err(no_target(&ranking));
+    };
 
     let is_planned = planner.migrate(task, &target.name, reason.clone());
     if is_planned { Ok(()) } else { Err("the plan has reached its migration limit".into()) }
 }
 
-/// Migrates a task and one task of each of its stranded partners to the same node, or none of them.
-fn migrate_with_partners<'a>(
+fn no_target(ranking: &Ranking<'_>) -> String {
+    format!("no other node can run it: {}", ranking.tally())
+}
+
+/// Migrates a task and its [`affinity_group`] from its node to one other node, or none of them.
+fn migrate_affinity_group<'a>(
     planner: &mut Planner<'a>,
     task: &'a Task,
-    ranking: &Ranking<'a>,
+    mut constraints: Constraints,
     reason: &MigrationReason,
 ) -> Result<(), String> {
     /// Few, because each try copies the planner.
     const TARGETS_TRIED: usize = 8;
 
-    let partners = &ranking.constraints.stranded_partners;
+    let state = planner.state;
+    let neighbors: Vec<&Task> = task
+        .node
+        .iter()
+        .flat_map(|node| state.tasks_on(node))
+        .filter(|other| other.observed.phase == TaskPhase::Running)
+        .filter(|other| !planner.snapshot.is_leaving(other))
+        .collect();
+    constraints.waive_partners(&task.id, &neighbors);
+
+    let ranking = planner.rank(constraints);
     let targets = ranking
         .nodes()
         .filter(|node| planner.is_eligible_target(&ranking.constraints, node))
         .collect();
     let targets = planner.rotated_if_longer_than(targets, TARGETS_TRIED);
 
+    let mut why = no_target(&ranking);
     for target in targets.into_iter().take(TARGETS_TRIED) {
+        let group = affinity_group(&planner.snapshot, task, &neighbors, &target.name);
+        let partners = || group.iter().copied().filter(|member| member.id != task.id);
         let is_planned = planner.attempt(|trial| {
             trial.migrate(task, &target.name, reason.clone())
-                && partners.iter().all(|partner| migrate_partner(trial, partner, task, target))
+                && partners().all(|partner| migrate_partner(trial, partner, &group, target))
         });
         if is_planned {
             return Ok(());
         }
+
+        let names: Vec<String> =
+            partners().map(|partner| partner.id.workload.to_string()).collect();
+        why = format!("{} can't migrate along with it (`affinity.with`)", names.join(" and "));
     }
 
-    let names: Vec<String> = partners.iter().map(ToString::to_string).collect();
-    Err(format!("{} can't migrate along with it (`affinity.with`)", names.join(" and ")))
+    Err(why)
 }
 
-/// Migrates one task of `partner` to the target of `leader`. Returns whether that was planned.
+/// Migrates a task along with the first one of its affinity group. Returns whether that was
+/// planned.
 fn migrate_partner<'a>(
     planner: &mut Planner<'a>,
-    partner: &WorkloadName,
-    leader: &Task,
+    task: &'a Task,
+    group: &[&Task],
     target: &'a Node,
 ) -> bool {
-    let state = planner.state;
-    let Some(workload) = state.workload(partner) else { return false };
-    let Some((task, _)) = running_tasks(state, workload).next() else { return false };
-    let Ok(constraints) = planner.check_migratable(task) else { return false };
+    let Some(first) = group.first() else { return false };
+    let Ok(constraints) = planner.check_migratable_in_group(task, group) else { return false };
 
-    let detail = format!("placement rule: it must run with {} (`affinity.with`)", leader.id);
+    let detail = format!("placement rule: it migrates along with {} (`affinity.with`)", first.id);
     constraints.check(&planner.snapshot, target, Horizon::Now).is_ok()
         && planner.is_eligible_target(&constraints, target)
         && planner.migrate(task, &target.name, MigrationReason::Placement { detail })

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::node_probe::NodeProbe;
 use dray_model::placement::TopologySpread;
 use dray_model::{MemoryBytes, Node, Task};
@@ -25,9 +25,6 @@ pub(crate) struct Constraints {
     /// Workloads that the task must run with (`affinity.with`) and that currently have a task to
     /// co-locate with.
     partners: Vec<WorkloadName>,
-    /// Workloads that the task must run with and that must run with it, and whose tasks are all on
-    /// a node that the task has to leave. Neither could go first, so a target needn't run them.
-    pub(crate) stranded_partners: Vec<WorkloadName>,
     /// Workloads whose `affinity.with` names this task's workload.
     followers: Vec<WorkloadName>,
     /// For each topology spread rule, the number of the workload's other tasks per label value.
@@ -78,17 +75,13 @@ impl Constraints {
 
         // A workload in `affinity.with` is ignored while it has no task to join, or two workloads
         // that name each other could never start.
-        let (stranded_partners, partners) = needs
+        let partners = needs
             .affinity
             .with
             .iter()
             .filter(|partner| can_be_joined(snapshot, partner))
             .cloned()
-            .partition(|partner| {
-                partner != workload
-                    && followers.contains(partner)
-                    && is_stranded(snapshot, &needs, partner)
-            });
+            .collect();
         let demand = Demand::steady(Reservation::of_requests(needs.amounts).weight);
         let mut constraints = Constraints {
             needs,
@@ -96,7 +89,6 @@ impl Constraints {
             workload: workload.clone(),
             avoided,
             partners,
-            stranded_partners,
             followers,
             domains: Vec::new(),
         };
@@ -133,6 +125,19 @@ impl Constraints {
 
         domains.retain(|_, (_, has_eligible_node)| *has_eligible_node);
         domains.into_iter().map(|(value, (count, _))| (value.clone(), count)).collect()
+    }
+
+    /// Whether the task needs a task of some workload on its node (`affinity.with`).
+    pub(crate) fn has_partners(&self) -> bool {
+        !self.partners.is_empty()
+    }
+
+    /// Stops requiring that the target of `task` runs the workloads of the other tasks in `group`,
+    /// which migrate there along with it.
+    pub(crate) fn waive_partners(&mut self, task: &TaskId, group: &[&Task]) {
+        self.partners.retain(|partner| {
+            !group.iter().any(|other| other.id.workload == *partner && other.id != *task)
+        });
     }
 
     /// Whether the task has topology spread rules, so that placing one task changes the scores of
@@ -453,26 +458,6 @@ fn can_be_joined(snapshot: &ClusterSnapshot<'_>, workload: &WorkloadName) -> boo
         let stays = state.node_of(task).is_some_and(|node| !node.draining);
         stays && !state.is_vacant(task) && !state.has_exited(task)
     })
-}
-
-/// Whether a migrating task's node no longer suits it, for example because of a taint, and
-/// `partner` neither has a task on another node nor is about to.
-fn is_stranded(
-    snapshot: &ClusterSnapshot<'_>,
-    needs: &TaskRequirements,
-    partner: &WorkloadName,
-) -> bool {
-    let state = snapshot.state();
-    let Some(source) = needs.source_node.as_ref().and_then(|name| state.node(name)) else {
-        return false;
-    };
-    let is_elsewhere = |task: &Task| {
-        task.migration.is_some() || task.node.as_ref().is_some_and(|node| *node != source.name)
-    };
-
-    check_node_matches(needs, source).is_err()
-        && !snapshot.adds(partner)
-        && !state.tasks_of(partner).any(is_elsewhere)
 }
 
 /// Rounds a byte count down to whole MiB for display.

@@ -53,7 +53,18 @@ pub fn check_migration(
     snapshot: &ClusterSnapshot<'_>,
     request: MigrationRequest<'_>,
 ) -> Result<FeasibleMigration, Refusal> {
-    let (constraints, policy, source) = migration_constraints(snapshot, request)?;
+    check_group_member(snapshot, request, &[])
+}
+
+/// Checks whether a task can migrate now, provided that the tasks in `group` get the same target.
+fn check_group_member(
+    snapshot: &ClusterSnapshot<'_>,
+    request: MigrationRequest<'_>,
+    group: &[&Task],
+) -> Result<FeasibleMigration, Refusal> {
+    let (mut constraints, policy, source) = migration_constraints(snapshot, request)?;
+    constraints.waive_partners(request.task, group);
+
     let target = match request.target {
         Some(target) => check_target(snapshot, request.task, &constraints, target)?,
         None => choose_target(snapshot, request.task, constraints)?,
@@ -196,15 +207,31 @@ pub(crate) fn check_migrations(
     overrides: &MigrationOverrides,
     selection: TargetSelection<'_>,
 ) -> Result<Vec<(TaskId, FeasibleMigration)>, Refusal> {
-    let mut migrations = Vec::new();
+    let state = snapshot.state();
+    let target_of = |id: &TaskId| match selection {
+        TargetSelection::Node(target) => Some(target),
+        TargetSelection::Chosen(chosen) => chosen.get(id),
+        TargetSelection::Best => None,
+    };
+
+    let mut migrations: BTreeMap<TaskId, FeasibleMigration> = BTreeMap::new();
     for id in tasks {
-        let target = match selection {
-            TargetSelection::Node(target) => Some(target),
-            TargetSelection::Chosen(chosen) => chosen.get(id),
-            TargetSelection::Best => None,
+        // An earlier task may have taken this one along.
+        if migrations.contains_key(id) {
+            continue;
+        }
+
+        let task = state.task(id).ok_or_else(|| Refusal::UnknownTask { task: id.clone() })?;
+        let target = target_of(id);
+        let available: Vec<&Task> = tasks
+            .iter()
+            .filter(|other| !migrations.contains_key(*other) && target_of(other) == target)
+            .filter_map(|other| state.task(other))
+            .collect();
+        let group = match target {
+            Some(target) => check_affinity_group(&snapshot, task, &available, target, overrides)?,
+            None => place_affinity_group(&snapshot, task, &available, overrides)?,
         };
-        let feasible =
-            check_migration(&snapshot, MigrationRequest { task: id, target, overrides })?;
         // With `Chosen`, a missing target means that the leader found none for this task. Refuse
         // that only after the check above, because its error says why no node fits. If the check
         // has passed, the state has changed since the leader chose.
@@ -212,14 +239,93 @@ pub(crate) fn check_migrations(
             return Err(Refusal::Stale { what: format!("no node can run {id}") });
         }
 
-        // The next task must not count on the same free capacity.
-        if let Some(task) = snapshot.state().task(id) {
-            snapshot.migrate(task, &feasible.target);
+        for (member, feasible) in group {
+            // The next task must not count on the same free capacity.
+            if let Some(task) = state.task(&member) {
+                snapshot.migrate(task, &feasible.target);
+            }
+            migrations.insert(member, feasible);
         }
-        migrations.push((id.clone(), feasible));
+    }
+
+    Ok(migrations.into_iter().collect())
+}
+
+/// Finds the best node to which `task` can migrate together with its [`affinity_group`].
+///
+/// # Errors
+/// The reason why `task` can't migrate, or else the first blocker on the node that suits it best.
+fn place_affinity_group(
+    snapshot: &ClusterSnapshot<'_>,
+    task: &Task,
+    available: &[&Task],
+    overrides: &MigrationOverrides,
+) -> Result<Vec<(TaskId, FeasibleMigration)>, Refusal> {
+    let request = MigrationRequest { task: &task.id, target: None, overrides };
+    let (mut constraints, ..) = migration_constraints(snapshot, request)?;
+    constraints.waive_partners(&task.id, available);
+    let ranking = Ranking::new(snapshot, constraints);
+
+    let mut refusals = Vec::new();
+    for node in ranking.nodes() {
+        match check_affinity_group(snapshot, task, available, &node.name, overrides) {
+            Ok(migrations) => return Ok(migrations),
+            Err(refusal) => refusals.push(refusal),
+        }
+    }
+
+    Err(refusals.into_iter().next().unwrap_or_else(|| no_target(&task.id, &ranking)))
+}
+
+/// Checks that `task` and the rest of its [`affinity_group`] can all migrate to `target`.
+///
+/// # Errors
+/// The first blocker found.
+pub(crate) fn check_affinity_group(
+    snapshot: &ClusterSnapshot<'_>,
+    task: &Task,
+    available: &[&Task],
+    target: &NodeName,
+    overrides: &MigrationOverrides,
+) -> Result<Vec<(TaskId, FeasibleMigration)>, Refusal> {
+    let group = affinity_group(snapshot, task, available, target);
+
+    let mut snapshot = snapshot.clone();
+    let mut migrations = Vec::new();
+    for member in &group {
+        let request = MigrationRequest { task: &member.id, target: Some(target), overrides };
+        migrations.push((member.id.clone(), check_group_member(&snapshot, request, &group)?));
+        snapshot.migrate(member, target);
     }
 
     Ok(migrations)
+}
+
+/// Returns `task`, followed by the `available` tasks that must migrate to `target` along with it:
+/// one of each workload that `target` lacks and that a member names in `affinity.with`.
+pub(crate) fn affinity_group<'a>(
+    snapshot: &ClusterSnapshot<'_>,
+    task: &'a Task,
+    available: &[&'a Task],
+    target: &NodeName,
+) -> Vec<&'a Task> {
+    let mut group = vec![task];
+    let mut unvisited = vec![task];
+    while let Some(member) = unvisited.pop() {
+        let Some(template) = snapshot.state().template_of(member) else { continue };
+        for workload in &template.affinity.with {
+            let is_partner =
+                |other: &&Task| other.id.workload == *workload && other.id != member.id;
+            let is_met = snapshot.count(target, workload, Horizon::AfterDepartures) > 0
+                || group.iter().any(is_partner);
+            if !is_met && let Some(partner) = available.iter().copied().find(is_partner) {
+                group.push(partner);
+                unvisited.push(partner);
+            }
+        }
+    }
+
+    group
 }
 
 /// Chooses the best target node for each task. Returns an empty map unless all tasks can migrate.
@@ -328,8 +434,11 @@ fn choose_target<'a>(
     constraints: Constraints,
 ) -> Result<&'a Node, Refusal> {
     let ranking = Ranking::new(snapshot, constraints);
-    let no_target = || Refusal::NoTarget { task: task.clone(), tally: ranking.tally().to_string() };
-    ranking.nodes().next().ok_or_else(no_target)
+    ranking.nodes().next().ok_or_else(|| no_target(task, &ranking))
+}
+
+fn no_target(task: &TaskId, ranking: &Ranking<'_>) -> Refusal {
+    Refusal::NoTarget { task: task.clone(), tally: ranking.tally().to_string() }
 }
 
 #[cfg(test)]
