@@ -182,6 +182,7 @@ async fn serve(config: Config) -> Result<()> {
     let ActionContext { source, target, probe_locks, .. } = action_context;
     let agent = AgentService {
         floating_ips: floating_ips.clone(),
+        policy: policy.clone(),
         machine,
         node,
         contact,

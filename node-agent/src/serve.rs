@@ -59,6 +59,7 @@ use crate::machine::Machine;
 use crate::monitoring::metrics;
 use crate::monitoring::usage::RecentSamples;
 use crate::network::floating_ips::FloatingIps;
+use crate::network::policy::PolicyEnforcer;
 use crate::probe::ProbeLocks;
 use crate::receive::{self, MigrationTarget};
 use crate::rpc::{self, ResponseStream};
@@ -81,6 +82,7 @@ pub(crate) struct AgentService {
     pub(crate) node: NodeHandle,
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) floating_ips: FloatingIps,
+    pub(crate) policy: PolicyEnforcer,
     pub(crate) images: Images,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) volumes: VolumeService,
@@ -328,6 +330,10 @@ impl PeerService for AgentService {
         request: Request<ConnectionsRequest>,
     ) -> RpcResult<ListConnectionsResponse> {
         require_scheduler(&request)?;
+        if request.get_ref().wait_for_refusal {
+            self.policy.wait_for_refusal().await.map_err(rpc::internal)?;
+        }
+
         let counts = self.machine.blocking(count_connections).await.map_err(rpc::internal)?;
 
         // The scheduler replaces each address with the name of its task.

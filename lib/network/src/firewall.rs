@@ -71,6 +71,8 @@ pub struct FirewallRules {
     pub allow_metadata: bool,
     /// Ports of this node that are forwarded to tasks.
     pub published: BTreeMap<(Transport, u16), PublishedPort>,
+    /// Whether other machines' new connections to `published` are refused. Open ones go on.
+    pub refuses_connections: bool,
     /// The floating IPs of all tasks in the cluster. Every node forwards them.
     pub floating: BTreeMap<Ipv4Addr, FloatingIpRules>,
 }

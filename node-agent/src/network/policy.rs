@@ -50,10 +50,11 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// their firewalls.
 const CATALOG_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 
-/// The task instances covered by the installed firewall rules.
+/// What the installed firewall rules cover.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct FirewallStatus {
     instances: BTreeSet<String>,
+    refuses_connections: bool,
     /// Why the firewall rules could not be installed.
     failure: Option<String>,
 }
@@ -140,6 +141,16 @@ impl PolicyEnforcer {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Waits until the installed firewall rules refuse new connections to published ports.
+    pub(crate) async fn wait_for_refusal(&self) -> Result<()> {
+        let mut status = self.firewall.subscribe();
+        let refusing = status.wait_for(|status| status.refuses_connections);
+        timeout(FIREWALL_READY_TIMEOUT, refusing)
+            .await
+            .context("timed out waiting for the node's firewall to refuse connections")??;
+        Ok(())
     }
 
     /// Waits for a new task to appear in the catalog of tasks that every node receives. A task with
@@ -245,8 +256,11 @@ impl PolicyEnforcer {
 
         match machine.blocking(apply).await {
             Ok(rules) => {
-                let instances = rules.instances.keys().cloned().collect();
-                self.firewall.send_replace(FirewallStatus { instances, failure: None });
+                self.firewall.send_replace(FirewallStatus {
+                    instances: rules.instances.keys().cloned().collect(),
+                    refuses_connections: rules.refuses_connections,
+                    failure: None,
+                });
                 Some(rules)
             }
             Err(error) => {
@@ -255,7 +269,7 @@ impl PolicyEnforcer {
                     "failed to install firewall rules, so this node's containers are not isolated \
                      from each other: {failure}"
                 );
-                let status = FirewallStatus { instances: BTreeSet::new(), failure: Some(failure) };
+                let status = FirewallStatus { failure: Some(failure), ..FirewallStatus::default() };
                 self.firewall.send_replace(status);
                 None
             }

@@ -58,6 +58,10 @@ pub struct Assignment {
     /// Kept like `workloads`. `None` in the placeholder of a node that has had no assignment since
     /// it booted.
     pub node: Option<NodeSettings>,
+    /// Whether the node must refuse new connections to its published ports, because a maintenance
+    /// is about to take it down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_connections: bool,
 }
 
 /// A task that a node must run, and its right to do so at one fencing epoch.
@@ -309,6 +313,9 @@ pub struct AssignmentDiff {
     pub workloads: BTreeMap<WorkloadName, Option<Arc<WorkloadSettings>>>,
     /// `None` if unchanged.
     pub node: Option<NodeSettings>,
+    /// `None` if unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refuses_connections: Option<bool>,
 }
 
 /// A diff to a node's assignment (desired state) is based on a different generation (version) than
@@ -371,6 +378,9 @@ impl Assignment {
         }
         if !diff.schedulers.is_empty() {
             self.schedulers = diff.schedulers;
+        }
+        if let Some(refuses_connections) = diff.refuses_connections {
+            self.refuses_connections = refuses_connections;
         }
 
         Ok(())
@@ -527,6 +537,19 @@ mod tests {
         assert_eq!(old, new);
 
         assert_eq!(old.apply(diff), Err(GenerationMismatch { base: 4, generation: 5 }));
+    }
+
+    #[test]
+    fn diff_starts_and_ends_the_refusal_of_connections() {
+        let mut current = Assignment::default();
+        for refuses_connections in [true, true, false] {
+            let next = Assignment { refuses_connections, ..Default::default() };
+            let diff = SentAssignment::from(current.clone()).diff(&next);
+            assert_eq!(diff.is_empty(), current == next);
+
+            current.apply(diff).unwrap();
+            assert_eq!(current, next);
+        }
     }
 
     #[test]

@@ -86,7 +86,8 @@ pub enum MaintenanceStep {
     /// Checks capacity and quorum, and hands over the leadership.
     Waiting,
     Draining,
-    /// Waits for the connections that depend on the node.
+    /// Refuses new connections to the node's published ports, and waits for the connections that
+    /// depend on the node.
     Connections,
     Command,
     Rebooting,

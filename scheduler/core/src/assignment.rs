@@ -24,6 +24,7 @@ use dray_model::assignment::{
 };
 use dray_model::ids::{Epoch, MigrationId, NodeName};
 use dray_model::image::Image;
+use dray_model::maintenance::{MaintenancePhase, MaintenanceStep};
 use dray_model::migration::{FreezeTrigger, Side};
 use dray_model::spec::{NetworkPolicy, NodeLossPolicy};
 use dray_model::{
@@ -74,6 +75,7 @@ pub fn assignment_with(
         checkpoints: checkpoints.of_node(node),
         volumes: volumes(state, node),
         schedulers: state.members().current().values().map(|member| member.address).collect(),
+        refuses_connections: refuses_connections(state, node),
     }
 }
 
@@ -97,6 +99,29 @@ pub fn lacks_images(state: &State, node: &NodeName, assignment: &Assignment) -> 
     let is_here =
         |reference: &str| state.images().get(reference).is_none_or(|i| i.holders.contains(node));
     assignment.images.values().any(|image| !image.unused && !is_here(&image.reference))
+}
+
+/// Whether a maintenance may take a node down without counting its connections again, or is
+/// counting them now.
+fn refuses_connections(state: &State, node: &NodeName) -> bool {
+    // If a user has uncordoned the node, its turn starts over.
+    if !state.node(node).is_some_and(|node| node.draining) {
+        return false;
+    }
+    let Some(open) = state.open_maintenance().filter(|open| open.current() == Some(node)) else {
+        return false;
+    };
+
+    match open.step {
+        MaintenanceStep::Connections => open.phase != MaintenancePhase::Failed,
+        // Also after a failure: a command that has timed out still runs, and resuming goes straight
+        // on to the reboot.
+        MaintenanceStep::Command | MaintenanceStep::Rebooting => true,
+        MaintenanceStep::Waiting
+        | MaintenanceStep::Draining
+        | MaintenanceStep::Recovering
+        | MaintenanceStep::Returning => false,
+    }
 }
 
 /// The tasks that the node owns and hasn't stopped.

@@ -382,16 +382,17 @@ fn status_from_answer(
     let is_past_connections_timeout = elapsed >= spec.connections_timeout;
 
     let Some(answer) = &observed.answer else {
-        let message = format!("{name} doesn't respond");
         // While waiting for connections, a silent agent blocks the step, which then soon fails. But
         // a command may well interrupt the agent, so that step waits until its timeout.
         if awaits_connections {
-            return StepStatus::Blocked(message);
+            return StepStatus::Blocked(format!(
+                "{name} doesn't respond, or can't update its firewall"
+            ));
         }
 
         // The agent isn't even asked while it is unsafe to go down. If so, report that reason.
         let hazard = reason_not_to_go_down(state, spec, node, observed);
-        return StepStatus::Waiting(hazard.unwrap_or(message));
+        return StepStatus::Waiting(hazard.unwrap_or_else(|| format!("{name} doesn't respond")));
     };
 
     match answer {

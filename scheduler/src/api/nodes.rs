@@ -160,7 +160,7 @@ impl NodeService for Api {
     ) -> RpcResult<wire::ListConnectionsResponse> {
         let node = wire::Node::id(&request.get_ref().name)?;
         let state = self.snapshot().await?;
-        self.connections(&state, &node).await.map(Response::new)
+        self.connections(&state, &node, ConnectionsRequest::default()).await.map(Response::new)
     }
 }
 
@@ -170,10 +170,10 @@ impl Api {
         &self,
         state: &State,
         node: &NodeName,
+        request: ConnectionsRequest,
     ) -> Result<wire::ListConnectionsResponse, Status> {
         let address = state.require_node(node).map_err(refusal_status)?.info.peer_address;
-        let response =
-            self.agents.peer_client(node, address)?.connections(ConnectionsRequest {}).await;
+        let response = self.agents.peer_client(node, address)?.connections(request).await;
         let mut response = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
 
         // The agent identifies each task by an IP address. Replace it with the task's name, unless

@@ -9,7 +9,8 @@ use std::time::Duration;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenancePhase, MaintenanceStep};
 use dray_model::{Node, TaskId};
 use dray_proto::internal::{
-    HasFloatingIpRequest, RunCommandRequest, run_command_request, run_command_response,
+    ConnectionsRequest, HasFloatingIpRequest, RunCommandRequest, run_command_request,
+    run_command_response,
 };
 use dray_scheduler_core::maintenance::{
     AgentAnswer, AgentQuestion, MaintenanceAction, decide, question,
@@ -124,7 +125,11 @@ impl MaintenanceController {
             return Some(AgentAnswer::HookPending(task.clone()));
         }
 
-        let response = timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name)).await;
+        // A count is final only if no connection can start after it. A node without a firewall
+        // publishes no ports.
+        let request = ConnectionsRequest { wait_for_refusal: node.info.capabilities.firewall };
+        let counting = self.api.connections(state, &node.name, request);
+        let response = timeout(AGENT_TIMEOUT, counting).await;
         let Ok(Ok(connections)) = response else { return None };
         if connections.items.is_empty() {
             return Some(AgentAnswer::Done);

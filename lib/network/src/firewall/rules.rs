@@ -117,6 +117,7 @@ fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
         .iter()
         .map(|(&(transport, port), published)| dnat_rule(transport, port, published))
         .collect();
+    let refuse_new = if rules.refuses_connections { refusal_rule() } else { String::new() };
 
     format!(
         r#"
@@ -133,6 +134,7 @@ table ip dray {{
     # Published ports, for packets from elsewhere and from this node's own processes.
     chain entering {{
         type nat hook prerouting priority dstnat; policy accept;
+        {refuse_new}
         fib daddr type local ip daddr != {resolver} jump ports
     }}
 
@@ -157,6 +159,16 @@ table ip dray {{
     }}
 }}
 "#
+    )
+}
+
+/// Renders the rule that refuses connections to published ports. A NAT chain sees only the first
+/// packet of a connection, so open ones are unaffected. The node's own tasks are exempt, because
+/// they go down with it.
+fn refusal_rule() -> String {
+    format!(
+        "iifname != \"{BRIDGE}\" fib daddr type local meta l4proto . th dport @published \
+         jump refused"
     )
 }
 

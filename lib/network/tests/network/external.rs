@@ -1,5 +1,6 @@
 //! Tests for connections between tasks and an external host, including across migrations.
 
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -123,6 +124,36 @@ async fn published_port_works_on_every_node() {
     assert_delivers(near, &mut far.1, b"after");
 
     assert_delivers(&mut far.1, near, b"and back");
+}
+
+#[tokio::test]
+async fn refusal_affects_only_new_connections_from_other_machines() {
+    let lab = Lab::new(1).await;
+    let task = lab.container(0, "t-0@1", TASK).await;
+    let neighbor = lab.container(0, "t-1@1", OTHER).await;
+    let (listener, address) = task.listen();
+
+    let apply_rules = |refuses_connections: bool| {
+        let published = [((Transport::Tcp, 80), published(&[TASK], address.port()))].into();
+        let others = rules(&lab, &[&task, &neighbor]);
+        let wanted = FirewallRules { published, refuses_connections, ..others };
+        lab.nodes[0].apply_firewall(&wanted).unwrap();
+    };
+    let to = SocketAddr::from((underlay(0), 80));
+    let dial = || lab.outside.run(move || TcpStream::connect(to)).unwrap();
+
+    apply_rules(false);
+    let mut near = dial().unwrap();
+    let (mut far, _) = accept(&listener);
+
+    apply_rules(true);
+    assert_eq!(dial().unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    assert_delivers(&mut near, &mut far, b"still open");
+    assert_delivers(&mut far, &mut near, b"and back");
+    neighbor.connect(to).unwrap();
+
+    apply_rules(false);
+    dial().unwrap();
 }
 
 #[tokio::test]

@@ -92,6 +92,7 @@ pub(super) fn rules(
 
     FirewallRules {
         published,
+        refuses_connections: assignment.refuses_connections,
         local_tasks: local_backends,
         instances: tasks.iter().map(|task| (task.instance().to_string(), task.ip)).collect(),
         ingress_restricted: ingress_restricted(&tasks, catalog),

@@ -32,6 +32,7 @@ pub struct SentAssignment {
     workloads: Entries<WorkloadName, Arc<WorkloadSettings>>,
     schedulers: Box<[SocketAddr]>,
     node: Option<NodeSettings>,
+    refuses_connections: bool,
 }
 
 /// The entries of a map, sorted by key.
@@ -65,6 +66,8 @@ impl SentAssignment {
             workloads: diff_map(&self.workloads, &next.workloads),
             schedulers: if has_new_schedulers { next.schedulers.clone() } else { BTreeSet::new() },
             node: if self.node == next.node { None } else { next.node.clone() },
+            refuses_connections: (self.refuses_connections != next.refuses_connections)
+                .then_some(next.refuses_connections),
         }
     }
 }
@@ -85,6 +88,7 @@ impl From<Assignment> for SentAssignment {
             workloads: entries(assignment.workloads),
             schedulers: assignment.schedulers.into_iter().collect(),
             node: assignment.node,
+            refuses_connections: assignment.refuses_connections,
         }
     }
 }

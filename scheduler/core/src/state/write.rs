@@ -95,6 +95,10 @@ impl State {
     }
 
     pub(crate) fn set_maintenance(&mut self, maintenance: Maintenance) {
+        // The step decides whether the node refuses connections. No turn starts with a refusal, so
+        // the next node is unaffected.
+        let node = self.open_maintenance().and_then(Maintenance::current).cloned();
+        self.affected.nodes.extend(node);
         self.tables.maintenance = Some(maintenance.into());
     }
 

@@ -96,6 +96,7 @@ scripts!(
     drain_deadline,
     lost_target,
     maintenance,
+    maintenance_connections,
     maintenance_shutdown,
     shutdown,
     balancing,

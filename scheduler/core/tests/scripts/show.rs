@@ -265,7 +265,10 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
         VolumeAction::Keep { from, .. } => format!("keep {dir} from {from}"),
     });
 
-    tasks.chain(migrations).chain(routes).chain(images).chain(checkpoints).chain(volumes).collect()
+    let refusal = assignment.refuses_connections.then(|| "refuse connections".to_owned());
+
+    let lines = tasks.chain(migrations).chain(routes).chain(images).chain(checkpoints);
+    lines.chain(volumes).chain(refusal).collect()
 }
 
 pub(crate) fn volume(v: &Volume) -> String {

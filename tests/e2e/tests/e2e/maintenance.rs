@@ -12,6 +12,11 @@ use crate::{QUORUM, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// A workload that publishes the port 8080.
+const WEB: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: web}, spec: {update: \
+                   {minReady: 0s}, template: {terminationGracePeriod: 0s, containers: [{image: \
+                   'busybox:1', command: [httpd, -f], ports: [{port: 80, publish: 8080}]}]}}}";
+
 /// Returns a workload whose task has `mebibytes` of memory, and logs one line when it starts.
 fn workload(name: &str, mebibytes: u32, fields: &str) -> String {
     let script = serde_json::Value::from(include_str!("maintenance/hold_memory.py"));
@@ -29,6 +34,19 @@ fn boot_ids(cluster: &Cluster) -> Result<Vec<String>> {
         .iter()
         .map(|node| cluster.ctl(&["local", "exec", node, "cat", "/run/boot_id"]))
         .collect()
+}
+
+/// Waits until a node accepts or refuses an external client's connections to the port of [`WEB`].
+fn wait_for_published_port(cluster: &Cluster, node: &str, is_open: bool) -> Result<()> {
+    let connect = format!("exec 3<>/dev/tcp/{}/8080", cluster.member(node)?.underlay());
+    let what = format!("{node} to {} connections", if is_open { "accept" } else { "refuse" });
+
+    wait::until_ok(&what, WAIT_TIMEOUT, || {
+        let arguments = ["local", "exec", "client", "bash", "-c", &connect];
+        let output = cluster.ctl_output(&arguments, b"")?;
+        ensure!(output.status.success() == is_open, "{output:?}");
+        Ok(())
+    })
 }
 
 /// The leader dies on the way, as if its machine were among those that reboot.
@@ -82,6 +100,10 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
         ensure!(!refusal.status.success() && plan.contains("stuck-0 can't leave"), "{refusal:?}");
         cluster.apply(&workload("stuck", 0, "migration: {mode: never, fallback: restart}"))?;
 
+        cluster.import("busybox")?;
+        cluster.apply(WEB)?;
+        cluster.wait_running("web-0")?;
+
         let dir = cluster.dir().display();
         let before = boot_ids(cluster)?;
         let command =
@@ -96,6 +118,9 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
             "the node's output isn't shortened and escaped"
         );
         ensure!(boot_ids(cluster)? == before, "a node has rebooted after the failure");
+        for node in cluster.nodes()? {
+            wait_for_published_port(cluster, &node.name, !node.cordoned)?;
+        }
 
         let second = cluster.ctl_refused(&["cluster", "upgrade"], b"")?;
         ensure!(second.contains("another maintenance"), "{second}");
@@ -105,6 +130,9 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
         let runs = std::fs::read_to_string(cluster.dir().join("runs"))?;
         let runs: Vec<_> = runs.lines().collect();
         ensure!(runs.len() == 3 && runs[0] == runs[1] && runs[1] != runs[2], "{runs:?}");
+        for node in cluster.node_names() {
+            wait_for_published_port(cluster, &node, true)?;
+        }
 
         cluster.wait_running("stuck-0").map(drop)
     })
