@@ -18,10 +18,10 @@ use dray_process::kernel::{KernelThread, SMALL_FILE_BYTES_MAX, small_files};
 use nix::time::{ClockId, clock_gettime};
 use rustix::fs::{Mode, OFlags, open};
 
-use super::facts::ProcessFacts;
+use super::facts::{MemoryBudget, ProcessFacts};
 use super::report::{Blocker, ProcessCondition};
 use super::{PreflightError, facts};
-use identity::ProcessIdentities;
+use identity::{ProcessIdentities, possible_pids};
 
 mod identity;
 
@@ -32,6 +32,15 @@ const TICK_NS: u64 = 10_000_000;
 struct Candidate {
     pid: i32,
     fd: u64,
+}
+
+/// The contents of an open file that may name a process.
+struct OpenText {
+    /// The host PID of a process that has the file open.
+    pid: i32,
+    /// The file's path in the container.
+    path: PathBuf,
+    text: String,
 }
 
 /// Returns a blocker for each open file of a frozen container that names one of its processes by
@@ -50,30 +59,44 @@ pub(super) fn find_among_running(
     processes: &[ProcessFacts],
 ) -> io::Result<Vec<Blocker>> {
     let pids: Vec<i32> = processes.iter().map(|process| process.pid).collect();
-    read_candidates(init, &pids, running_candidates(processes))
+    find_among(init, &pids, running_candidates(processes))
 }
 
 fn find_among_frozen(init: i32, pids: &[i32]) -> io::Result<Vec<Blocker>> {
-    read_candidates(init, pids, frozen_candidates(pids)?)
+    find_among(init, pids, frozen_candidates(pids)?)
 }
 
-fn read_candidates(
-    init: i32,
-    pids: &[i32],
-    candidates: Vec<Candidate>,
-) -> io::Result<Vec<Blocker>> {
-    if candidates.is_empty() {
+fn find_among(init: i32, pids: &[i32], candidates: Vec<Candidate>) -> io::Result<Vec<Blocker>> {
+    let files = read_candidates(candidates)?;
+    let mut named_pids = BTreeSet::new();
+    for file in &files {
+        named_pids.extend(possible_pids(&file.text));
+    }
+    if named_pids.is_empty() {
         return Ok(Vec::new());
     }
 
-    let identities = read_identities(init, pids)?;
+    let identities = read_identities(init, pids, &named_pids)?;
     let mut blockers = Vec::new();
+    for OpenText { pid, path, text } in files {
+        if identities.is_any_named_in(&text) {
+            let condition = ProcessCondition::LockFile(path);
+            blockers.push(Blocker::Process { process: facts::name(pid), condition });
+        }
+    }
+
+    Ok(blockers)
+}
+
+fn read_candidates(candidates: Vec<Candidate>) -> io::Result<Vec<OpenText>> {
+    let mut budget = MemoryBudget::default();
+    let mut files = Vec::new();
     for Candidate { pid, fd } in candidates {
         let link = PathBuf::from(format!("/proc/{pid}/fd/{fd}"));
-        match path_if_lock_file(&link, &identities) {
-            Ok(Some(path)) => {
-                let condition = ProcessCondition::LockFile(path);
-                blockers.push(Blocker::Process { process: facts::name(pid), condition });
+        match read_text(pid, &link) {
+            Ok(Some(file)) => {
+                budget.spend(file.path.as_os_str().len() + file.text.len())?;
+                files.push(file);
             }
             Ok(None) => {}
             // The file has been closed or leased since it was listed.
@@ -87,7 +110,7 @@ fn read_candidates(
         }
     }
 
-    Ok(blockers)
+    Ok(files)
 }
 
 fn frozen_candidates(pids: &[i32]) -> io::Result<Vec<Candidate>> {
@@ -132,8 +155,8 @@ fn is_output(fd: u64) -> bool {
     matches!(fd, 1 | 2)
 }
 
-/// Returns the path in the container of the open file at `link`, if it is a lock file.
-fn path_if_lock_file(link: &Path, identities: &ProcessIdentities) -> io::Result<Option<PathBuf>> {
+/// Reads the file that a process has open at `link`. Returns `None` if it can't be a lock file.
+fn read_text(pid: i32, link: &Path) -> io::Result<Option<OpenText>> {
     // A running process may replace the descriptor with a FIFO or a device, which must not be
     // opened. `O_PATH` pins the file without opening it.
     let pinned = File::from(open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
@@ -154,21 +177,30 @@ fn path_if_lock_file(link: &Path, identities: &ProcessIdentities) -> io::Result<
     let mut bytes = Vec::new();
     file.take(metadata.len()).read_to_end(&mut bytes)?;
 
-    let is_lock_file = str::from_utf8(&bytes).is_ok_and(|text| identities.is_any_named_in(text));
-    Ok(is_lock_file.then_some(path))
+    Ok(String::from_utf8(bytes).ok().map(|text| OpenText { pid, path, text }))
 }
 
-/// Reads what a container's processes see of each other in their PID and time namespaces.
-fn read_identities(init: i32, pids: &[i32]) -> io::Result<ProcessIdentities> {
+/// Reads what a container's processes see of each other in their PID and time namespaces. Covers
+/// those of the host `pids` whose PID in the container is one of `named_pids`.
+fn read_identities(
+    init: i32,
+    pids: &[i32],
+    named_pids: &BTreeSet<i32>,
+) -> io::Result<ProcessIdentities> {
     let offset_ns = ClockOffsets::of(init)?.boot_ns;
 
     let mut start_ticks = BTreeMap::new();
     for &pid in pids {
+        let inner_pid = facts::name(pid).pid;
+        if !named_pids.contains(&inner_pid) {
+            continue;
+        }
+
         // `/proc/PID/stat` would round the time before the offset is added.
         let Some(leader) = KernelThread::find(pid)? else { continue };
         let start_ns: u64 = leader.read()?.get("start_boottime")?;
         let ticks = start_ns.wrapping_add_signed(offset_ns) / TICK_NS;
-        start_ticks.insert(facts::name(pid).pid.to_string(), ticks);
+        start_ticks.insert(inner_pid.to_string(), ticks);
     }
 
     Ok(ProcessIdentities { boot_seconds: boot_seconds(offset_ns)?, start_ticks })
@@ -275,6 +307,14 @@ mod tests {
         let candidates = running_candidates(&[ProcessFacts { descriptors, ..sample(101) }]);
 
         assert_eq!(candidates.iter().map(|one| one.fd).collect::<Vec<_>>(), [3]);
+    }
+
+    #[test]
+    fn start_time_is_read_only_for_a_named_process() {
+        let pid = std::process::id().cast_signed();
+        let other_pid = facts::name(pid).pid + 1;
+        let identities = read_identities(pid, &[pid], &BTreeSet::from([other_pid])).unwrap();
+        assert!(identities.start_ticks.is_empty());
     }
 
     #[test]

@@ -14,7 +14,7 @@ const FACTS_BYTES_MAX: usize = 256 << 20;
 pub(in crate::preflight) struct MemoryBudget(usize);
 
 impl MemoryBudget {
-    pub(super) fn spend(&mut self, bytes: usize) -> io::Result<()> {
+    pub(in crate::preflight) fn spend(&mut self, bytes: usize) -> io::Result<()> {
         self.0 += bytes;
         self.check()
     }

@@ -13,11 +13,7 @@ pub(super) struct ProcessIdentities {
 impl ProcessIdentities {
     /// Returns whether a text has a process's PID and its start time.
     pub(super) fn is_any_named_in(&self, text: &str) -> bool {
-        let words: BTreeSet<&str> = text
-            .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.')
-            .map(|word| word.trim_matches('.'))
-            .collect();
-
+        let words = words(text);
         for pid in &words {
             let Some(&ticks) = self.start_ticks.get(*pid) else { continue };
             let forms = self.wall_clock_forms(ticks);
@@ -44,6 +40,24 @@ impl ProcessIdentities {
     }
 }
 
+/// Returns the numbers in a text that may be the PID of a process that it names.
+pub(super) fn possible_pids(text: &str) -> BTreeSet<i32> {
+    let mut numbers = words(text);
+    numbers.retain(|word| word.starts_with(|letter: char| letter.is_ascii_digit()));
+
+    // A plain PID file has no second number that could be a start time.
+    if numbers.len() < 2 {
+        return BTreeSet::new();
+    }
+    numbers.into_iter().flat_map(str::parse).collect()
+}
+
+fn words(text: &str) -> BTreeSet<&str> {
+    text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.')
+        .map(|word| word.trim_matches('.'))
+        .collect()
+}
+
 /// Parses a decimal number of any length. Python's `filelock` writes `boot_id << 64 | ticks`.
 fn low_64_bits(word: &str) -> Option<u64> {
     if word.is_empty() {
@@ -68,6 +82,13 @@ mod tests {
             start_ticks: BTreeMap::from([("1".into(), 2_449_400), ("4321".into(), 2_449_456)]),
         };
         assert_eq!(identities.is_any_named_in(text), expected, "{text}");
+        assert!(!expected || !possible_pids(text).is_empty(), "{text}");
+    }
+
+    #[test]
+    fn pid_is_possible_only_beside_another_number() {
+        assert_eq!(possible_pids("pid=4321 start=1767250094.56"), BTreeSet::from([4321]));
+        assert_eq!(possible_pids("4321\nweb\n"), BTreeSet::new());
     }
 
     #[test]
