@@ -9,6 +9,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::Duration;
 
 use dray_linux::clock::ClockOffsets;
@@ -27,6 +29,9 @@ mod identity;
 
 /// The unit of the start time in `/proc/PID/stat`.
 const TICK_NS: u64 = 10_000_000;
+/// Time limit for reading all of a container's candidates, which may be on a share whose server is
+/// down. A judgment: it normally takes less than a millisecond, and the task may be frozen.
+const LOCK_FILES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A process and one of its descriptors, which may be a lock file.
 struct Candidate {
@@ -47,7 +52,7 @@ struct OpenText {
 /// PID and start time.
 ///
 /// # Errors
-/// Fails if the processes can't be listed, or a file that is still open can't be read.
+/// Fails if the processes can't be listed, or a file that is still open can't be read in time.
 pub fn find_lock_files(init: i32, freezer: &Freezer) -> Result<Vec<Blocker>, PreflightError> {
     find_among_frozen(init, &freezer.pids()?).map_err(|cause| PreflightError::Init { init, cause })
 }
@@ -67,7 +72,11 @@ fn find_among_frozen(init: i32, pids: &[i32]) -> io::Result<Vec<Blocker>> {
 }
 
 fn find_among(init: i32, pids: &[i32], candidates: Vec<Candidate>) -> io::Result<Vec<Blocker>> {
-    let files = read_candidates(candidates)?;
+    if candidates.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let files = read_within(LOCK_FILES_TIMEOUT, move || read_candidates(candidates))?;
     let mut named_pids = BTreeSet::new();
     for file in &files {
         named_pids.extend(possible_pids(&file.text));
@@ -86,6 +95,32 @@ fn find_among(init: i32, pids: &[i32], candidates: Vec<Candidate>) -> io::Result
     }
 
     Ok(blockers)
+}
+
+/// Runs `read` on another thread, and leaves it behind after `timeout`. A call to a network file
+/// system can't be canceled, and ignores `O_NONBLOCK`.
+fn read_within(
+    timeout: Duration,
+    read: impl FnOnce() -> io::Result<Vec<OpenText>> + Send + 'static,
+) -> io::Result<Vec<OpenText>> {
+    let (sender, receiver) = mpsc::channel();
+    // The send fails only after the timeout.
+    thread::Builder::new().name("lock-files".into()).spawn(move || drop(sender.send(read())))?;
+
+    match receiver.recv_timeout(timeout) {
+        Ok(files) => files,
+        Err(RecvTimeoutError::Timeout) => {
+            let message = format!(
+                "failed to search its open files for lock files within {} s: check that its \
+                 shared paths respond",
+                timeout.as_secs()
+            );
+            Err(io::Error::new(ErrorKind::TimedOut, message))
+        }
+        Err(RecvTimeoutError::Disconnected) => {
+            Err(io::Error::other("the search for lock files panicked"))
+        }
+    }
 }
 
 fn read_candidates(candidates: Vec<Candidate>) -> io::Result<Vec<OpenText>> {
@@ -307,6 +342,13 @@ mod tests {
         let candidates = running_candidates(&[ProcessFacts { descriptors, ..sample(101) }]);
 
         assert_eq!(candidates.iter().map(|one| one.fd).collect::<Vec<_>>(), [3]);
+    }
+
+    #[test]
+    fn read_that_hangs_fails_the_check() {
+        let (_server, replies) = mpsc::channel();
+        let result = read_within(Duration::ZERO, move || replies.recv().map_err(io::Error::other));
+        assert_eq!(result.err().map(|error| error.kind()), Some(ErrorKind::TimedOut));
     }
 
     #[test]
