@@ -24,31 +24,47 @@ use crate::mount::{MountError, open_volume};
 /// Returns `NotMounted` unless a loop device is mounted there, and `Failed` if the directory, the
 /// device or ext4's error counter in sysfs can't be read.
 pub fn has_lost_writes(mount_point: &Path) -> Result<bool, MountError> {
+    let ext4 = MountedExt4::open(mount_point)?;
+
     // Kernels after 6.18 may abort the journal with the error number 0. They count that error, and
     // then fail to sync a directory.
-    if has_errors(mount_point)? && open_volume(mount_point)?.0.sync_all().is_err() {
+    if ext4.has_errors()? && ext4.root.sync_all().is_err() {
         return Ok(true);
     }
-    has_journal_error(mount_point)
+    ext4.has_journal_error()
 }
 
-/// Whether the ext4 at a mount point has counted an error, in this mount or an earlier one.
-pub(crate) fn has_errors(mount_point: &Path) -> Result<bool, MountError> {
-    let (_, device) = open_volume(mount_point)?;
-    let counter = ext4_settings(device)
-        .map_err(failed("find the device of", mount_point))?
-        .join("errors_count");
-    let errors = fs::read_to_string(&counter).map_err(failed("read", &counter))?;
-    Ok(errors.trim() != "0")
+/// An ext4 that is mounted from a loop device.
+pub(crate) struct MountedExt4<'a> {
+    mount_point: &'a Path,
+    /// The open root directory keeps the device from getting another image.
+    root: File,
+    device: u64,
 }
 
-/// Whether the journal of the ext4 at a mount point was aborted with an error in this mount.
-pub(crate) fn has_journal_error(mount_point: &Path) -> Result<bool, MountError> {
-    // The open root directory keeps the device from getting another image.
-    let (_root, number) = open_volume(mount_point)?;
-    let device = open_by_number(number).map_err(failed("open the device of", mount_point))?;
-    let errno = journal_errno(&device).map_err(failed("read the journal of", mount_point))?;
-    Ok(errno != 0)
+impl<'a> MountedExt4<'a> {
+    pub(crate) fn open(mount_point: &'a Path) -> Result<Self, MountError> {
+        let (root, device) = open_volume(mount_point)?;
+        Ok(Self { mount_point, root, device })
+    }
+
+    /// Whether the file system has counted an error, in this mount or an earlier one.
+    pub(crate) fn has_errors(&self) -> Result<bool, MountError> {
+        let counter = ext4_settings(self.device)
+            .map_err(failed("find the device of", self.mount_point))?
+            .join("errors_count");
+        let errors = fs::read_to_string(&counter).map_err(failed("read", &counter))?;
+        Ok(errors.trim() != "0")
+    }
+
+    /// Whether the file system's journal was aborted with an error in this mount.
+    pub(crate) fn has_journal_error(&self) -> Result<bool, MountError> {
+        let device =
+            open_by_number(self.device).map_err(failed("open the device of", self.mount_point))?;
+        let errno =
+            journal_errno(&device).map_err(failed("read the journal of", self.mount_point))?;
+        Ok(errno != 0)
+    }
 }
 
 /// Reads `s_errno` of the journal's superblock, which an abort sets and the next mount clears.

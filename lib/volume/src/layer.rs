@@ -18,7 +18,7 @@ use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick
 
 use crate::blocks::BLOCK_BYTES;
 use crate::error::{VolumeIoError, failed};
-use crate::health::{has_errors, has_journal_error};
+use crate::health::MountedExt4;
 use crate::image::{CreateError, create_sparse_file, mke2fs, remove_lost_and_found};
 use crate::loop_device::LoopDevice;
 use crate::mount::{MountError, detached_ext4, open_volume, sync, usage};
@@ -230,7 +230,8 @@ impl LayerDisk {
     pub fn has_failed(&self) -> Result<bool, MountError> {
         // Unlike a volume, a layer doesn't recover with the next mount.
         let files = self.files();
-        Ok(has_errors(&files)? || has_journal_error(&files)?)
+        let ext4 = MountedExt4::open(&files)?;
+        Ok(ext4.has_errors()? || ext4.has_journal_error()?)
     }
 
     /// A node's writable layers all have one capacity, so the first is the template for the others.

@@ -266,7 +266,7 @@ fn replace_links(
 /// The state of a task's volumes when its container is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VolumeContents {
-    /// The volumes already exist on this node, or are new.
+    /// The volumes already exist on this node, or are new. [`mount_used_volumes`] must have run.
     Local,
     /// Other containers of the task are using the volumes, so they must be left untouched.
     InUse,
@@ -274,7 +274,8 @@ pub(crate) enum VolumeContents {
     Incoming,
 }
 
-/// Mounts those of a starting task's volumes that have data and aren't mounted, as after a reboot.
+/// Links a starting task's volumes to its instance, and mounts those that have data and aren't
+/// mounted, as after a reboot.
 ///
 /// While a task is placed, only mounted volumes are replicated, which also keeps a file system
 /// that is too damaged to mount from replacing its replica. The rest of a start may take long or
@@ -317,8 +318,8 @@ pub(crate) fn open_volumes(
     if task.volumes.is_empty() && mounts.is_empty() {
         return Ok(Vec::new());
     }
-    // Volumes that the task's other containers are using have been linked already.
-    if contents != VolumeContents::InUse {
+    // For a task that starts on this node, `mount_used_volumes` has made the links.
+    if contents == VolumeContents::Incoming {
         link_volumes(machine, id, &task.volumes)?;
     }
 
