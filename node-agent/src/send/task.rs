@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_agent_core::identity::FileIdentity;
 use dray_linux::mount_view::MountView;
-use dray_migration::dirty::MountPoints;
+use dray_migration::dirty::{MountPoints, skipped_memfd_bytes};
 use dray_migration::preflight::{
     Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit,
     confirm_blockers, confirm_shared_locks, find_lock_files, find_overwritten_mapping,
@@ -56,6 +56,9 @@ pub(crate) struct DumpCandidate {
     pub(super) sidecars: Vec<DumpCandidate>,
     /// The mount points in which a file lock is a blocker.
     shared_mounts: Vec<PathBuf>,
+    /// The size of the whole task's large unnamed files that pre-copy leaves to CRIU. Only
+    /// [`DumpCandidate::inspect`] finds it, for the main container.
+    skipped_bytes: u64,
 }
 
 impl DumpCandidate {
@@ -68,6 +71,13 @@ impl DumpCandidate {
         for spec in main.sidecars.iter_mut().map(|one| &mut one.spec).chain([&mut main.spec]) {
             spec.stable_devices.clone_from(&main.files.stable_devices);
         }
+
+        let mut skipped_bytes = 0;
+        for one in main.with_sidecars() {
+            skipped_bytes += skipped_memfd_bytes(&one.spec.freezer.pids()?, one.mount_points());
+        }
+        main.skipped_bytes = skipped_bytes;
+
         Ok(main)
     }
 
@@ -295,6 +305,7 @@ impl DumpCandidate {
             oom_score: given_oom_score(machine, id, &bundle)?,
             sidecars: Vec::new(),
             shared_mounts: Vec::new(),
+            skipped_bytes: 0,
             files: TaskFiles::default(),
         })
     }
@@ -312,7 +323,11 @@ impl DumpCandidate {
         let needs = TargetRequirements {
             // Files on a tmpfs take memory too.
             memory_bytes: inspected.memory_bytes.saturating_add(self.files.tmpfs_bytes),
-            checkpoint_bytes: criu_image_bytes(&self.report, params.dirty_tracking),
+            checkpoint_bytes: criu_image_bytes(
+                &self.report,
+                self.skipped_bytes,
+                params.dirty_tracking,
+            ),
             first_id: machine.config.first_id,
             ..inspected
         };
@@ -432,7 +447,7 @@ impl DumpCandidate {
         machine: &Machine,
         params: MigrationParams,
     ) -> Result<Vec<Blocker>> {
-        let needed = criu_image_bytes(&self.report, params.dirty_tracking);
+        let needed = criu_image_bytes(&self.report, self.skipped_bytes, params.dirty_tracking);
         let available = dump_free_bytes(machine)?;
         let no_space =
             (needed > available).then_some(Blocker::SourceRunDirFull { needed, available });
@@ -467,9 +482,13 @@ pub(super) fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
 
 /// Estimates the size of a task's CRIU images: the memory that the node agent doesn't transfer
 /// itself, plus a per-process overhead.
-fn criu_image_bytes(report: &PreflightReport, dirty_tracking: DirtyTracking) -> u64 {
+fn criu_image_bytes(
+    report: &PreflightReport,
+    skipped_bytes: u64,
+    dirty_tracking: DirtyTracking,
+) -> u64 {
     let memory = match dirty_tracking {
-        DirtyTracking::WriteProtect | DirtyTracking::SoftDirty => 0,
+        DirtyTracking::WriteProtect | DirtyTracking::SoftDirty => skipped_bytes,
         DirtyTracking::None => report.resident_bytes + report.huge_bytes + report.deleted_bytes,
     };
     memory + report.ghost_bytes + PER_PROCESS_IMAGE_BYTES * report.counts.processes
@@ -492,11 +511,11 @@ mod tests {
         };
 
         assert_eq!(
-            criu_image_bytes(&report, DirtyTracking::WriteProtect),
-            300 + 2 * PER_PROCESS_IMAGE_BYTES
+            criu_image_bytes(&report, 4, DirtyTracking::WriteProtect),
+            304 + 2 * PER_PROCESS_IMAGE_BYTES
         );
         assert_eq!(
-            criu_image_bytes(&report, DirtyTracking::None),
+            criu_image_bytes(&report, 4, DirtyTracking::None),
             (1 << 30) + 370 + 2 * PER_PROCESS_IMAGE_BYTES
         );
     }

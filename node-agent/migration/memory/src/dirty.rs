@@ -53,7 +53,7 @@ mod tracked;
 mod writes;
 
 pub use file_checksums::{FileChecksums, FilePages};
-pub use memfds::open_unnamed;
+pub use memfds::{open_unnamed, skipped_memfd_bytes};
 pub use mmap_log::MmapLog;
 pub use page_checksums::{page_checksum, zero_page_checksum};
 pub use pagemap::ScannedPages;

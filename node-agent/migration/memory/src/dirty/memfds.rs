@@ -182,6 +182,25 @@ impl Memfds {
     }
 }
 
+/// Returns the size of the large unnamed files that pre-copy would leave to CRIU, although the
+/// target could recreate them: executables, and those beyond [`MEMFDS_MAX`].
+#[must_use]
+pub fn skipped_memfd_bytes(pids: &[i32], mounts: MountPoints) -> u64 {
+    let mut memfds = Memfds { mounts, ..Memfds::default() };
+    memfds.discover(pids);
+
+    let mut skipped_bytes = 0;
+    for (file_id, FoundFile { data_bytes, path }) in memfds.find_large_or_known(pids) {
+        let Some(pinned) = PinnedFile::at(&path) else { continue };
+        let can_recreate = origin(&pinned.metadata, &pinned.path, &memfds.mounts).is_some();
+        if can_recreate && !memfds.is_known(file_id) {
+            skipped_bytes += data_bytes;
+        }
+    }
+
+    skipped_bytes
+}
+
 /// Returns the paths in `/proc` of a process's descriptors and mappings that may have no name.
 fn candidates(pid: i32) -> Vec<PathBuf> {
     let open = descriptors(pid, |link| link.as_os_str().as_bytes().ends_with(DELETED.as_bytes()))
@@ -324,6 +343,26 @@ mod tests {
             fs::read_link(path).is_ok_and(|link| link.to_string_lossy().contains(name))
         };
         candidates(std::process::id().cast_signed()).into_iter().filter(is_ours).count()
+    }
+
+    #[test]
+    fn executable_counts_as_skipped() {
+        let skipped_bytes = |contents: &[u8]| {
+            let file = File::from(memfd_create("skipped", MemfdFlags::CLOEXEC).unwrap());
+            file.write_all_at(&vec![1; PRECOPIED_FILE_BYTES_MIN.try_into().unwrap()], 0).unwrap();
+            file.write_all_at(contents, 0).unwrap();
+
+            // Another process holds the file, because other tests have memfds in this one.
+            let mut sleep = std::process::Command::new("sleep");
+            let mut holder = sleep.arg("600").stdin(file).spawn().unwrap();
+            let bytes = skipped_memfd_bytes(&[holder.id().cast_signed()], MountPoints::new());
+            holder.kill().unwrap();
+            holder.wait().unwrap();
+            bytes
+        };
+
+        assert_eq!(skipped_bytes(b"data"), 0);
+        assert_eq!(skipped_bytes(b"\x7fELF"), PRECOPIED_FILE_BYTES_MIN);
     }
 
     /// A reference would keep a closed memfd in the task's memory, and a mapping would fill holes
