@@ -56,6 +56,8 @@ pub(crate) struct DumpCandidate {
     pub(super) sidecars: Vec<DumpCandidate>,
     /// The mount points in which a file lock is a blocker.
     shared_mounts: Vec<PathBuf>,
+    /// This container's [`PreflightReport::lasting_pids`].
+    lasting_pids: Vec<i32>,
     /// The size of the whole task's large unnamed files that pre-copy leaves to CRIU. Only
     /// [`DumpCandidate::inspect`] finds it, for the main container.
     skipped_bytes: u64,
@@ -150,7 +152,11 @@ impl DumpCandidate {
             // here counts as shared.
             let mounts = candidate.host_mounts(machine, &container.host_paths)?;
             candidate.shared_mounts = mounts.keys().cloned().collect();
-            let mut blockers = confirm_shared_locks(&candidate.spec, &candidate.shared_mounts)?;
+            let mut blockers = confirm_shared_locks(
+                &candidate.spec,
+                &candidate.lasting_pids,
+                &candidate.shared_mounts,
+            )?;
             blockers.extend(candidate.replaced_share_blockers(machine, &mounts)?);
             self.report.blockers.extend(blockers);
         }
@@ -289,12 +295,17 @@ impl DumpCandidate {
             max_downtime: None,
         };
         let mut report = check(init, &spec.freezer, &spec.mounts)?;
+        let lasting_pids = std::mem::take(&mut report.lasting_pids);
 
-        let watches = dangling_watches(machine, id, &spec)
+        let watches = dangling_watches(machine, id, &spec, &lasting_pids)
             .context("failed to inspect the inotify watches")?;
         report.blockers.extend(watches);
         let bundle = machine.bundle(id)?;
-        report.blockers.extend(find_overwritten_mapping(&spec, &bundle.upper_dir())?);
+        report.blockers.extend(find_overwritten_mapping(
+            &spec,
+            &lasting_pids,
+            &bundle.upper_dir(),
+        )?);
 
         Ok(DumpCandidate {
             container,
@@ -305,6 +316,7 @@ impl DumpCandidate {
             oom_score: given_oom_score(machine, id, &bundle)?,
             sidecars: Vec::new(),
             shared_mounts: Vec::new(),
+            lasting_pids,
             skipped_bytes: 0,
             files: TaskFiles::default(),
         })
@@ -398,7 +410,10 @@ impl DumpCandidate {
     /// Fails if the frozen containers hold a lock that other nodes can see.
     pub(super) fn check_shared_locks(&self) -> Result<()> {
         for one in self.with_sidecars() {
-            ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?)?;
+            if !one.shared_mounts.is_empty() {
+                let pids = one.spec.freezer.pids()?;
+                ensure_no_blockers(&find_shared_locks(&one.spec, &pids, &one.shared_mounts)?)?;
+            }
         }
         Ok(())
     }
@@ -411,8 +426,9 @@ impl DumpCandidate {
     /// Fails if the task has overwritten a mapped file since its inspection.
     pub(super) fn check_mapped_files(&self, machine: &Machine) -> Result<()> {
         for one in self.with_sidecars() {
-            let blocker =
-                find_overwritten_mapping(&one.spec, &machine.bundle(&one.member)?.upper_dir())?;
+            let pids = one.spec.freezer.pids()?;
+            let upper_dir = machine.bundle(&one.member)?.upper_dir();
+            let blocker = find_overwritten_mapping(&one.spec, &pids, &upper_dir)?;
             ensure_no_blockers(blocker.as_slice())?;
         }
         Ok(())
@@ -459,13 +475,14 @@ fn dangling_watches(
     machine: &Machine,
     member: &InstanceContainer,
     spec: &DumpSpec,
+    pids: &[i32],
 ) -> Result<Vec<Blocker>> {
     let bundle = machine.bundle(member)?;
     let mut layers = bundle.layers.clone();
     layers.push(bundle.upper_dir());
 
     let view = MountView::of(spec.init)?;
-    let paths = watches::dangling_symlinks(&view.root(), &layers, &spec.freezer.pids()?)?;
+    let paths = watches::dangling_symlinks(&view.root(), &layers, pids)?;
     Ok(paths.into_iter().map(|path| Blocker::DanglingWatch { path }).collect())
 }
 

@@ -230,6 +230,7 @@ fn build_report(facts: &ContainerFacts, provided_mounts: &[PathBuf]) -> Prefligh
         deleted_bytes: unlinked.writable_layer,
         bits32: first_32_bit_process.map(|process| process.name.clone()),
         defer_accept_ports: deferring_listeners.map(|listener| listener.port).collect(),
+        lasting_pids: evaluate::lasting_pids(facts),
     }
 }
 

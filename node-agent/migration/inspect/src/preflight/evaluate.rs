@@ -69,6 +69,20 @@ pub(super) fn without_blockers_of_execs(
     mut blockers: Vec<Blocker>,
     facts: &ContainerFacts,
 ) -> Vec<Blocker> {
+    let exec_pids: BTreeSet<i32> = exec_processes(facts).map(|process| process.name.pid).collect();
+    blockers.retain(|blocker| blocker.culprit().is_none_or(|name| !exec_pids.contains(&name.pid)));
+    blockers
+}
+
+/// Returns the host PIDs of the processes that belong to no `exec` command.
+pub(super) fn lasting_pids(facts: &ContainerFacts) -> Vec<i32> {
+    let exec_pids: BTreeSet<i32> = exec_processes(facts).map(|process| process.pid).collect();
+    let all = facts.processes.iter().map(|process| process.pid);
+    all.filter(|pid| !exec_pids.contains(pid)).collect()
+}
+
+/// Returns the processes in the sessions of `exec` commands.
+fn exec_processes(facts: &ContainerFacts) -> impl Iterator<Item = &ProcessFacts> {
     // A command leads a session, and its parent is outside the container.
     let host_pids: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
     let exec_sessions: BTreeSet<i32> = facts
@@ -77,15 +91,8 @@ pub(super) fn without_blockers_of_execs(
         .filter(|process| process.pid != facts.init.pid && !host_pids.contains(&process.parent))
         .map(|process| process.name.pid)
         .collect();
-    let exec_pids: BTreeSet<i32> = facts
-        .processes
-        .iter()
-        .filter(|process| exec_sessions.contains(&process.session))
-        .map(|process| process.name.pid)
-        .collect();
 
-    blockers.retain(|blocker| blocker.culprit().is_none_or(|name| !exec_pids.contains(&name.pid)));
-    blockers
+    facts.processes.iter().filter(move |process| exec_sessions.contains(&process.session))
 }
 
 /// Counts the objects of the live processes.

@@ -20,17 +20,21 @@ use crate::spec::DumpSpec;
 /// The kernel's `NAME_MAX`.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Returns a blocker if a running or frozen container maps a file of its image that has been
+/// Returns a blocker if one of a container's `pids` maps a file of its image that has been
 /// overwritten since. `upper_dir` is the overlayfs upper directory of the container's root.
 ///
 /// The result is exact only for a frozen container, so the search is repeated during the freeze. In
 /// a running one, a file can be missed if one of its mappings goes away meanwhile.
 ///
 /// # Errors
-/// Fails if the processes or the kernel's structs can't be read.
-pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result<Option<Blocker>> {
+/// Fails if the mappings or the kernel's structs can't be read.
+pub fn find_overwritten_mapping(
+    spec: &DumpSpec,
+    pids: &[i32],
+    upper_dir: &Path,
+) -> io::Result<Option<Blocker>> {
     let mut seen = BTreeSet::new();
-    for pid in spec.freezer.pids().map_err(io::Error::other)? {
+    for &pid in pids {
         for vma in vmas::list_files(pid)? {
             // Mappings of the same open file need only one check.
             if !seen.insert(vma.file) {

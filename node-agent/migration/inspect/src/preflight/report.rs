@@ -43,6 +43,10 @@ pub struct PreflightReport {
     pub bits32: Option<Name>,
     /// Ports of the listeners that have `TCP_DEFER_ACCEPT` set.
     pub defer_accept_ports: BTreeSet<u16>,
+    /// Host PIDs of one container's processes, without those of `exec` commands, which a migration
+    /// ends. Further checks of the running container look only at these.
+    #[serde(skip)]
+    pub lasting_pids: Vec<i32>,
 }
 
 /// A reason why a container can't be migrated right now. Displayed as `<problem>: <remedy>`.

@@ -17,19 +17,25 @@ use crate::spec::DumpSpec;
 /// Fails like [`find_shared_locks`], in any of the repeated scans.
 pub fn confirm_shared_locks(
     spec: &DumpSpec,
+    pids: &[i32],
     shared: &[PathBuf],
 ) -> Result<Vec<Blocker>, PreflightError> {
-    let scan =
-        || Ok(PreflightReport { blockers: find_shared_locks(spec, shared)?, ..Default::default() });
+    let scan = || {
+        Ok(PreflightReport {
+            blockers: find_shared_locks(spec, pids, shared)?,
+            ..Default::default()
+        })
+    };
     Ok(scan_repeatedly(scan)?.blockers)
 }
 
-/// Returns a blocker for each process that holds a lock in one of the container's `shared` mounts.
+/// Returns a blocker for each of `pids` that holds a lock in one of the `shared` mounts.
 ///
 /// # Errors
-/// Fails if the processes can't be listed, or the descriptors of a living process can't be read.
+/// Fails if the descriptors of a living process can't be read.
 pub fn find_shared_locks(
     spec: &DumpSpec,
+    pids: &[i32],
     shared: &[PathBuf],
 ) -> Result<Vec<Blocker>, PreflightError> {
     if shared.is_empty() {
@@ -37,7 +43,7 @@ pub fn find_shared_locks(
     }
 
     let mut blockers = Vec::new();
-    for pid in spec.freezer.pids()? {
+    for &pid in pids {
         let is_shared =
             |file: &Path| mount_of(spec, file).is_some_and(|mount| shared.contains(mount));
         match locked_file(pid, is_shared) {

@@ -310,6 +310,7 @@ fn exec_command_is_the_only_blocker_in_its_session() {
     assert_eq!(blockers.len(), 2, "{blockers:?}");
     assert_eq!(blockers[0], Blocker::Entered { process: sample(105).name });
     assert_eq!(blockers[1].culprit(), Some(&sample(107).name));
+    assert_eq!(lasting_pids(&facts), [101, 107]);
 }
 
 #[test]
