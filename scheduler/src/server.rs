@@ -6,7 +6,6 @@ mod connections;
 mod drain;
 mod gate;
 mod reflection;
-mod send_buffer;
 
 use std::fs::Permissions;
 use std::future::Future;
@@ -16,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use axum::Router;
-use axum::middleware::{from_fn, from_fn_with_state, map_request, map_response};
+use axum::middleware::{from_fn, from_fn_with_state, map_request};
 use connections::{Connections, Origin};
 use dray_pki::accept::{ACCEPT_RETRY_DELAY, AcceptQueues, AcceptedConnection};
 use dray_pki::tls::Credentials;
@@ -162,7 +161,6 @@ impl Services {
 
     fn router(&self, grpc: RoutesBuilder) -> Router {
         let grpc = reflection::add_to(grpc.routes().into_axum_router());
-        let grpc = grpc.layer(map_response(send_buffer::prevent_reuse));
         let grpc = grpc.layer(map_request(limits::check_request)).layer(from_fn(gate::supervise));
         let gate = Gate::new(self.cluster.clone(), self.audit.clone());
         let api = dray_rest::router(grpc.into()).merge(self.metrics.clone());

@@ -8,9 +8,12 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
+use http_body_util::{BodyExt as _, StreamBody};
 use tonic::body::Body;
+use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
 use tonic::codegen::{Service, http};
-use tonic::server::{Grpc, NamedService, StreamingService};
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::server::NamedService;
 use tonic::{Request, Status};
 
 use super::{Codec, Frames, Incoming, Payload, Reply};
@@ -90,16 +93,6 @@ impl<S: Routes<T>, T> Service<http::Request<Body>> for Server<S, T> {
     }
 }
 
-impl StreamingService<bytes::Bytes> for Handler {
-    type Response = Box<dyn Payload>;
-    type ResponseStream = Responses;
-    type Future = Reply<'static, Responses>;
-
-    fn call(&mut self, request: Request<Frames>) -> Self::Future {
-        self.0(request)
-    }
-}
-
 /// Returns a handler that decodes the request for `method`, and passes its result to `respond`.
 pub(crate) fn handler<T: Send + Sync + 'static, I: Incoming, O: 'static>(
     service: Arc<T>,
@@ -129,18 +122,99 @@ pub(crate) fn respond_all<M: Payload>(
 
 fn serve(handler: Option<Handler>, request: http::Request<Body>, limits: Limits) -> HttpReply {
     Box::pin(async move {
-        let Some(handler) = handler else {
-            return Ok(Status::unimplemented("").into_http());
+        let response = respond(handler, request, limits).await;
+        Ok(response.unwrap_or_else(Status::into_http))
+    })
+}
+
+async fn respond(
+    handler: Option<Handler>,
+    request: http::Request<Body>,
+    limits: Limits,
+) -> Result<http::Response<Body>, Status> {
+    let Some(Handler(handle)) = handler else { return Err(Status::unimplemented("")) };
+    if request.headers().get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
+        return Err(Status::unimplemented("compression isn't supported; send plain messages"));
+    }
+
+    let request = request.map(|body| Frames::new_request(Codec, body, None, limits.request_bytes));
+    let (metadata, responses, extensions) = handle(Request::from_http(request)).await?.into_parts();
+
+    let mut response = http::Response::new(encode(responses, limits.response_bytes));
+    *response.version_mut() = http::Version::HTTP_2;
+    *response.extensions_mut() = extensions;
+    *response.headers_mut() = metadata.into_headers();
+    response.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+
+    Ok(response)
+}
+
+/// Encodes a call's responses, and then its status.
+///
+/// Each message gets its own encoder, because tonic's never shrinks its buffer. A long-lived
+/// stream, such as a node's session or a watch, would keep the space of its largest message.
+fn encode(responses: Responses, limit_bytes: Option<usize>) -> Body {
+    let frames = stream::unfold(Some(responses), move |responses| async move {
+        let mut responses = responses?;
+        let message = stream::iter(responses.next().await);
+
+        // For an error, or without a message, the frame is the trailers, which end the call.
+        let no_compression = SingleMessageCompressionOverride::Disable;
+        let encoder = EncodeBody::new_server(Codec, message, None, no_compression, limit_bytes);
+        let frame = Box::pin(encoder).frame().await?;
+
+        let is_message = frame.as_ref().is_ok_and(|frame| frame.is_data());
+        Some((frame, is_message.then_some(responses)))
+    });
+
+    Body::new(StreamBody::new(frames.fuse()))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tonic::Code;
+
+    use super::*;
+    use crate::internal::RelayedBytes;
+
+    fn message(size: usize) -> Result<RelayedBytes, Status> {
+        Ok(RelayedBytes { data: vec![1; size].into() })
+    }
+
+    #[test]
+    fn open_stream_keeps_nothing_of_a_sent_message() {
+        let responses = stream::iter([message(1000)]).chain(stream::pending());
+        let mut body = encode(respond_all(responses), None);
+
+        let frame = body.frame().now_or_never().flatten().unwrap().unwrap();
+        assert!(frame.into_data().unwrap().is_unique());
+    }
+
+    #[test]
+    fn first_error_ends_the_call() {
+        let check = |second, limit_bytes, message_count, code| {
+            let responses = stream::iter([message(1), second, message(1)]);
+            let body = encode(respond_all(responses), limit_bytes);
+            let frames = http_body_util::BodyStream::new(body).try_collect::<Vec<_>>();
+            let mut frames = frames.now_or_never().unwrap().unwrap();
+
+            let trailers = frames.pop().unwrap().into_trailers().unwrap();
+            assert_eq!(Status::from_header_map(&trailers).unwrap().code(), code);
+            assert_eq!(frames.len(), message_count);
         };
 
-        let mut grpc = Grpc::new(Codec);
-        if let Some(limit) = limits.request_bytes {
-            grpc = grpc.max_decoding_message_size(limit);
-        }
-        if let Some(limit) = limits.response_bytes {
-            grpc = grpc.max_encoding_message_size(limit);
-        }
+        check(message(1000), None, 3, Code::Ok);
+        check(message(1000), Some(100), 1, Code::OutOfRange);
+        check(Err(Status::aborted("")), None, 1, Code::Aborted);
+    }
 
-        Ok(grpc.streaming(handler, request).await)
-    })
+    #[test]
+    fn compressed_request_is_unimplemented() {
+        let handler = Handler(Box::new(|_| unreachable!()));
+        let request = http::Request::post("/").header("grpc-encoding", "gzip");
+        let response =
+            respond(Some(handler), request.body(Body::empty()).unwrap(), Limits::default());
+        assert_eq!(response.now_or_never().unwrap().unwrap_err().code(), Code::Unimplemented);
+    }
 }
