@@ -96,11 +96,16 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
     }
 
     let id = &member.instance;
-    let restart_policy = agent.node.assignment().task(id).map(|task| task.template.restart.clone());
-    let Some(restart_policy) = restart_policy else {
+    let assignment = agent.node.assignment();
+    let Some(task) = assignment.task(id) else {
         // The task is no longer assigned to this node.
         return false;
     };
+
+    // The restart mode doesn't tell that a task has used up its retries.
+    if task.finished {
+        return false;
+    }
 
     let state = agent.machine.last_state(member).ok().flatten();
     // A sidecar or init container has this record if it has exited while the task runs on.
@@ -111,7 +116,7 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
     // The log may grow if there has been no exit yet, or if a restart will follow the exit.
     let is_unhealthy = task_health(&agent.machine, id).is_unhealthy();
     is_restart_pending
-        || exit.is_none_or(|exit| should_restart(&restart_policy, &exit, is_unhealthy))
+        || exit.is_none_or(|exit| should_restart(&task.template.restart, &exit, is_unhealthy))
 }
 
 /// Returns the exit that decides whether a container restarts, if there has been one. That is

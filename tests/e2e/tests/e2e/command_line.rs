@@ -181,6 +181,11 @@ fn run_has_ports_volumes_and_restarts() -> Result<()> {
         cluster.ctl(&[words(line), vec![script]].concat())?;
         ctl(cluster, "delete site")?;
 
+        // The log ends with the last retry, so the command returns.
+        let line = "run --rm --restart on-failure:1 busybox:1 sh -c";
+        let output = cluster.ctl_output(&[words(line), vec!["exit 3"]].concat(), b"")?;
+        ensure!(output.status.code() == Some(3), "{output:?}");
+
         let flags = "-d --name site --restart always -p 18080:80 -v data:/data";
         ctl(cluster, &format!("run {flags} busybox:1 httpd -f -h /data"))?;
         expect(cluster, "get site -o jsonpath={.spec.type}", "service")?;
