@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dray_model::ids::{NodeName, TaskId};
+use dray_model::task::{ContainerStatus, Exit};
 use dray_proto::v1::LogsRequest;
 use dray_scheduler_core::assignment::CheckpointAssignments;
 use dray_scheduler_core::balance::Balancer;
@@ -323,7 +324,7 @@ fn locate_failure(state: &State, id: &TaskId) -> Option<FailedContainer> {
     let node = state.node_of(task)?;
     Some(FailedContainer {
         task: id.clone(),
-        name: failed_container(task),
+        name: failed_container(&task.observed.containers, task.observed.last_exit),
         node: node.name.clone(),
         address: node.info.peer_address,
     })
@@ -331,12 +332,13 @@ fn locate_failure(state: &State, id: &TaskId) -> Option<FailedContainer> {
 
 /// Returns the name of the container that caused a task's failure. An empty name means the main
 /// container.
-fn failed_container(task: &dray_model::Task) -> String {
-    let all = &task.observed.containers;
-    let ended =
-        all.iter().find(|one| one.last_exit.is_some() && one.last_exit == task.observed.last_exit);
-    let failed = ended.or_else(|| all.iter().find(|one| one.running && !one.ready));
-    failed.map(|one| one.name.clone()).unwrap_or_default()
+fn failed_container(containers: &[ContainerStatus], task_exit: Option<Exit>) -> String {
+    let ended = containers.iter().find(|one| one.last_exit.is_some() && one.last_exit == task_exit);
+    // A sidecar that restarts alone doesn't set the task's exit.
+    let crashed = containers.iter().find(|one| one.last_exit.is_some_and(|exit| !exit.success()));
+    let unready = containers.iter().find(|one| one.running && !one.ready);
+
+    ended.or(crashed).or(unready).map(|one| one.name.clone()).unwrap_or_default()
 }
 
 /// Fetches the last lines of a container's log. Falls back to the previous run's log if the current
@@ -386,4 +388,30 @@ fn batch_steps(steps: Vec<PlanStep>) -> Vec<Op> {
     let mut ops = steps.into_iter().map(|step| step.op);
     let batches = std::iter::repeat_with(|| ops.by_ref().take(STEPS_PER_ENTRY).collect::<Vec<_>>());
     batches.take_while(|steps| !steps.is_empty()).map(|steps| Op::Batch { steps }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_is_blamed_on_a_crashed_sidecar() {
+        let container = |name: &str, code: Option<i32>| ContainerStatus {
+            name: name.to_owned(),
+            running: code.is_none(),
+            ready: code.is_none(),
+            last_exit: code.map(|code| Exit {
+                code,
+                signal: 0,
+                oom_killed: false,
+                node_oom: false,
+                at_ms: 0,
+            }),
+        };
+        let containers =
+            [container("setup", Some(0)), container("db", None), container("seed", Some(1))];
+
+        assert_eq!(failed_container(&containers, None), "seed");
+        assert_eq!(failed_container(&containers[..2], None), "");
+    }
 }
