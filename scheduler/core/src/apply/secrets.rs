@@ -163,11 +163,13 @@ fn propagate_change(
         }
 
         let references = workload.spec.template.sources().filter(|source| source.id == *change.id);
-        for removed in references.filter(|source| source.fingerprint(change.new).is_none()) {
-            effects.push(format!(
-                "workload/{name} keeps the last value of {}, which was removed",
-                removed.reference()
-            ));
+        let removed: BTreeSet<String> = references
+            .filter(|source| source.fingerprint(change.new).is_none())
+            .map(|source| source.reference())
+            .collect();
+        for key in removed {
+            effects
+                .push(format!("workload/{name} keeps the last value of {key}, which was removed"));
         }
 
         if let Some(current) = state.template(name, workload.revision) {
