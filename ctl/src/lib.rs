@@ -16,6 +16,7 @@ mod deletion;
 mod drain;
 mod env_var;
 mod error;
+mod flag_names;
 mod image;
 mod joining;
 mod listing;

@@ -15,6 +15,7 @@ use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 
 use super::style;
 use crate::error::UsageError;
+use crate::flag_names::with_flag_names;
 use crate::object::{Object, ObjectKind, bare_name};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer};
@@ -160,7 +161,7 @@ async fn restore(
     let call = async |channel| {
         CheckpointServiceClient::new(channel).restore_checkpoint(request.clone()).await
     };
-    let task = client.call(call).await?.name().to_owned();
+    let task = client.call(call).await.map_err(with_flag_names)?.name().to_owned();
     let dry = dry_suffix(request.validate_only);
     let how = if request.as_workload.is_empty() { "restoring from" } else { "starting from" };
     out.line(format_args!("task/{task} {how} checkpoint/{}{dry}", request.name))?;

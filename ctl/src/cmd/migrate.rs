@@ -8,15 +8,12 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use dray_api::Object as _;
-use dray_client::{CallError, Client, request_id};
+use dray_client::{Client, request_id};
 use dray_model::resources::{MemoryBytes, QuantityError};
-use dray_model::validate::{BANDWIDTH_MIN, Violation};
-use dray_proto::convert::ValidationError;
-use dray_proto::status::violations;
+use dray_model::validate::BANDWIDTH_MIN;
 use dray_proto::time;
 use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{self as wire, CancelMigrationRequest, Migration, MigrationPolicy};
-use tonic::Status;
 
 use super::{EXIT_INTERRUPTED, style};
 use crate::error::bail_usage;
@@ -197,29 +194,6 @@ impl MigrationParamsArgs {
             verify: self.verify.map_or(0, |what| what as i32),
             allow_file_renumbering: self.allow_file_renumbering,
         }
-    }
-}
-
-/// Replaces the API field names in a migration's validation error with the corresponding flags,
-/// such as `--mode` for `policy.mode`.
-fn with_flag_names(error: CallError) -> CallError {
-    let CallError::Refused(status) = &error else { return error };
-    let named = violations(status).into_iter();
-    let violations: Vec<_> = named
-        .map(|v| Violation { field: flag_for_field(&v.field).to_owned(), problem: v.problem })
-        .collect();
-    if violations.is_empty() { error } else { Status::from(ValidationError { violations }).into() }
-}
-
-fn flag_for_field(field: &str) -> &str {
-    match field {
-        "policy.mode" => "--mode",
-        "policy.downtimeBudget" => "--downtime-budget",
-        "policy.maxDowntime" => "--max-downtime",
-        "policy.timeout" => "--copy-timeout",
-        "policy.onTimeout" => "--on-timeout",
-        "policy.bandwidth" => "--bandwidth",
-        other => other,
     }
 }
 

@@ -12,8 +12,9 @@ use dray_proto::v1::{
     PreflightMigrationResponse, Severity, Verification,
 };
 
+use super::Args;
 use super::start::create_group;
-use super::{Args, with_flag_names};
+use crate::flag_names::with_flag_names;
 use crate::output::migration::{format_engine, format_params};
 use crate::output::text::{bytes, count, manifest_duration, micros};
 use crate::output::{Format, Printer, enum_name};

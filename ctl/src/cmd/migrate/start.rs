@@ -6,7 +6,8 @@ use dray_client::{CallError, Client, request_id};
 use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{CreateMigrationGroupRequest, CreateMigrationRequest, Migration};
 
-use super::{Args, with_flag_names};
+use super::Args;
+use crate::flag_names::with_flag_names;
 use crate::output::Printer;
 
 /// The migrations that were started, and the tasks whose migration request was rejected.
