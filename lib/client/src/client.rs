@@ -240,7 +240,7 @@ impl Client {
             }
 
             tokio::time::sleep(RETRY_DELAY).await;
-            round = RetryRound { number: round.number + 1, tried: Vec::new() };
+            round = round.next();
         }
     }
 }
@@ -334,6 +334,8 @@ impl RetryReason {
 struct RetryRound {
     number: u32,
     tried: Vec<FailedAttempt>,
+    /// Whether a scheduler said in the previous round that it has no leader.
+    had_no_leader: bool,
 }
 
 /// A failed attempt to send a request to one scheduler.
@@ -344,6 +346,20 @@ struct FailedAttempt {
 }
 
 impl RetryRound {
+    /// Starts the next pass over all schedulers.
+    fn next(self) -> RetryRound {
+        RetryRound {
+            number: self.number + 1,
+            tried: Vec::new(),
+            had_no_leader: self.has_no_leader(),
+        }
+    }
+
+    /// Whether a scheduler has said in this pass that it has no leader.
+    fn has_no_leader(&self) -> bool {
+        self.tried.iter().any(|tried| Reason::of(&tried.status) == Some(Reason::NoLeader))
+    }
+
     /// Whether to stop retrying the request after this pass over all schedulers.
     fn is_last(&self, retry: RetryPolicy) -> bool {
         let temporary = self.tried.iter().any(|tried| tried.reason == RetryReason::Transient);
@@ -359,7 +375,15 @@ impl RetryRound {
         let why = |tried: &FailedAttempt| cause(&tried.status);
         let errors = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
         let statuses: Vec<&Status> = self.tried.iter().map(|tried| &tried.status).collect();
-        let diagnosis = Diagnosis::of(&statuses);
+        // A scheduler waits for a leader before it responds, so the deadline usually interrupts the
+        // last attempt. An earlier response explains that, but isn't returned: it may say that
+        // nothing was changed, which is unknown for the interrupted attempt.
+        let diagnosis = match Diagnosis::of(&statuses) {
+            Diagnosis::TimedOut if self.had_no_leader || self.has_no_leader() => {
+                Diagnosis::NoLeader
+            }
+            diagnosis => diagnosis,
+        };
 
         let responded =
             self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
@@ -377,6 +401,26 @@ mod tests {
     use dray_proto::status::not_leader;
 
     use super::*;
+
+    fn round(number: u32, tried: Vec<FailedAttempt>) -> RetryRound {
+        RetryRound { number, tried, had_no_leader: false }
+    }
+
+    fn tried(reason: RetryReason, status: Status) -> FailedAttempt {
+        FailedAttempt { scheduler: "a".into(), reason, status }
+    }
+
+    fn dead() -> FailedAttempt {
+        tried(RetryReason::Unreachable, Status::unavailable("refused"))
+    }
+
+    fn electing() -> FailedAttempt {
+        tried(RetryReason::Transient, Reason::NoLeader.status("no leader is known"))
+    }
+
+    fn slow() -> FailedAttempt {
+        tried(RetryReason::Transient, Status::deadline_exceeded("request timed out"))
+    }
 
     #[test]
     fn classifies_retryable_statuses() {
@@ -400,33 +444,36 @@ mod tests {
 
     #[test]
     fn fails_fast_when_unreachable_and_reports_best_error() {
-        let tried = |reason, status| FailedAttempt { scheduler: "a".into(), reason, status };
-        let dead = || tried(RetryReason::Unreachable, Status::unavailable("refused"));
-        let electing =
-            || tried(RetryReason::Transient, Reason::NoLeader.status("no leader is known"));
         for (number, tried, retry, last) in [
             (0, vec![dead()], RetryPolicy::FailFast, false),
             (1, vec![dead()], RetryPolicy::FailFast, true),
             (9, vec![dead()], RetryPolicy::UntilTimeout, false),
             (9, vec![dead(), electing()], RetryPolicy::FailFast, false),
         ] {
-            assert_eq!(RetryRound { number, tried }.is_last(retry), last);
+            assert_eq!(round(number, tried).is_last(retry), last);
         }
 
-        let error = RetryRound { number: 1, tried: vec![dead(), electing()] }.error();
+        let error = round(1, vec![dead(), electing()]).error();
         assert_eq!(error.to_string(), "no leader is known");
-        assert!(
-            RetryRound { number: 1, tried: vec![dead()] }
-                .error()
-                .to_string()
-                .contains("a: refused")
-        );
+        assert!(round(1, vec![dead()]).error().to_string().contains("a: refused"));
 
-        let slow = tried(RetryReason::Transient, Status::deadline_exceeded("request timed out"));
-        let error = RetryRound { number: 1, tried: vec![slow] }.error().to_string();
+        let error = round(1, vec![slow()]).error().to_string();
         assert!(
             error.starts_with("no scheduler answered in time") && error.contains("share"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn timeout_without_quorum_is_no_connection_error() {
+        for (previous, last, headline) in [
+            (vec![dead(), electing()], vec![dead(), slow()], "no leader is elected"),
+            (vec![], vec![slow(), electing()], "no leader is elected"),
+            (vec![], vec![dead(), slow()], "no scheduler answered in time"),
+            (vec![dead(), electing()], vec![dead(), dead()], "unable to connect"),
+        ] {
+            let error = RetryRound { tried: last, ..round(0, previous).next() }.error().to_string();
+            assert!(error.starts_with(headline), "{error}");
+        }
     }
 }

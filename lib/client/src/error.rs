@@ -5,21 +5,19 @@ use std::error::Error as _;
 use dray_proto::status::{Reason, cause, is_distrust, violations};
 use tonic::{Code, Status};
 
-const SLOW_ADVICE: &str = "the schedulers are unreachable or busy, or your user's other calls use \
-                           up its share of their time (docs/limits.md); a write may have been \
-                           applied";
+const SLOW_ADVICE: &str = "the schedulers have no leader (see `clusterctl cluster status`), are \
+                           unreachable or busy, or your user's other calls use up its share of \
+                           their time (docs/limits.md); a write may have been applied";
+const NO_LEADER_ADVICE: &str = "retry when a quorum of the schedulers is available (see \
+                                `clusterctl cluster status`); a write may have been applied";
 
 /// The error of a failed API request.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// No scheduler responded.
+    /// No scheduler responded to its last attempt.
     #[error(
         "{}; tried:{}\n{}",
-        if *.diagnosis == Diagnosis::TimedOut {
-            "no scheduler answered in time"
-        } else {
-            "unable to connect to any scheduler"
-        },
+        headline(.diagnosis),
         .tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect::<String>(),
         advice(.diagnosis)
     )]
@@ -58,8 +56,10 @@ impl From<Status> for CallError {
 /// The likely reason why no scheduler has responded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Diagnosis {
-    /// Every attempt ran into its timeout.
+    /// An attempt ran into its timeout.
     TimedOut,
+    /// An attempt ran into its timeout, just after a scheduler had said that it has no leader.
+    NoLeader,
     /// One side of a connection has refused the other's certificate.
     Distrust,
     /// A scheduler has closed the connection without a known reason.
@@ -71,10 +71,10 @@ pub enum Diagnosis {
 impl Diagnosis {
     /// Draws the conclusion from the error of each scheduler that was tried.
     pub(crate) fn of(errors: &[&Status]) -> Diagnosis {
-        if errors.iter().all(|status| status.code() == Code::DeadlineExceeded) {
-            Diagnosis::TimedOut
-        } else if errors.iter().any(|status| is_distrust(&cause(status))) {
+        if errors.iter().any(|status| is_distrust(&cause(status))) {
             Diagnosis::Distrust
+        } else if errors.iter().any(|status| status.code() == Code::DeadlineExceeded) {
+            Diagnosis::TimedOut
         } else if errors.iter().any(|status| is_vague(status)) {
             Diagnosis::Closed
         } else {
@@ -92,6 +92,16 @@ pub(crate) fn is_vague(status: &Status) -> bool {
         .any(hyper::Error::is_canceled)
 }
 
+fn headline(diagnosis: &Diagnosis) -> &'static str {
+    match diagnosis {
+        Diagnosis::TimedOut => "no scheduler answered in time",
+        Diagnosis::NoLeader => "no leader is elected",
+        Diagnosis::Distrust | Diagnosis::Closed | Diagnosis::Down => {
+            "unable to connect to any scheduler"
+        }
+    }
+}
+
 fn advice(diagnosis: &Diagnosis) -> String {
     const DISTRUST: &str = "one side doesn't accept the other's certificate: yours has expired or \
                             is from before a rotation of the cluster key, or this is another \
@@ -103,6 +113,7 @@ fn advice(diagnosis: &Diagnosis) -> String {
 
     match diagnosis {
         Diagnosis::TimedOut => SLOW_ADVICE.into(),
+        Diagnosis::NoLeader => NO_LEADER_ADVICE.into(),
         Diagnosis::Distrust => DISTRUST.into(),
         Diagnosis::Closed => format!("probably {DISTRUST}\notherwise, {DOWN}"),
         Diagnosis::Down => DOWN.into(),
