@@ -70,7 +70,7 @@ pub(super) fn status(task: &Task) -> &'static str {
         TaskPhase::Running if task.observed.paused => "Paused",
         TaskPhase::Running if task.observed.unready => "Unready",
         TaskPhase::Running => "Running",
-        TaskPhase::BackOff => "Backoff",
+        TaskPhase::BackOff => "BackOff",
         TaskPhase::Stopping => "Stopping",
         TaskPhase::Exited => "Exited",
         TaskPhase::Failed => "Failed",
