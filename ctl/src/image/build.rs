@@ -81,6 +81,8 @@ fn buildah_command(
     let mut buildah = Command::new("buildah");
     // The OCI format would drop HEALTHCHECK and SHELL.
     buildah.args(["build", "--format", "docker", "--tag", &build.name]);
+    // buildah keeps its working container if a step fails, or if the Dockerfile has only a FROM.
+    buildah.arg("--force-rm");
     buildah.arg("--file").arg(dockerfile).arg("--iidfile").arg(id_file);
     buildah.args(build.args.iter().map(|arg| format!("--build-arg={arg}")));
     if let Some(target) = &build.target {
@@ -254,9 +256,18 @@ impl AnonymousFile {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn build_removes_working_containers() {
+        let build = BuildOptions { context: "/app".into(), ..BuildOptions::default() };
+        let buildah = buildah_command(&build, Path::new("Dockerfile"), &[], Path::new("id"));
+        assert!(buildah.unwrap().as_std().get_args().any(|arg| arg == "--force-rm"));
+    }
+
     #[test]
     fn base_names_exclude_stages() {
         let text = "from --platform=linux/amd64 rust:1 AS app\nRUN make\nFROM app\nFROM scratch\n  FROM busybox:1\n";
-        assert_eq!(super::base_names(text), ["busybox:1", "rust:1"].into());
+        assert_eq!(base_names(text), ["busybox:1", "rust:1"].into());
     }
 }
