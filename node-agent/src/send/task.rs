@@ -491,9 +491,10 @@ pub(crate) fn blocks_engine(blocker: &Blocker, engine: MigrationEngine) -> bool 
     engine == MigrationEngine::Criu || !blocker.only_blocks_criu()
 }
 
-/// Returns an error that describes the blockers, if there are any.
+/// Returns an error that describes the blockers, if there are any. It names no operation, because
+/// migrations and checkpoints share it, and whatever shows the error says which has failed.
 pub(super) fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
-    ensure!(blockers.is_empty(), "task cannot be migrated: {}", summarize(blockers));
+    ensure!(blockers.is_empty(), "{}", summarize(blockers));
     Ok(())
 }
 
@@ -513,7 +514,22 @@ fn criu_image_bytes(
 
 #[cfg(test)]
 mod tests {
+    use dray_migration::preflight::{Name, UnsupportedObject};
+
     use super::*;
+
+    #[test]
+    fn blocker_errors_suit_a_checkpoint() {
+        let process = Name { pid: 7, command: "sh".into() };
+        for blocker in [
+            Blocker::Entered { process: process.clone() },
+            Blocker::Mapped { process, object: UnsupportedObject::SecretMemory },
+            Blocker::Cgroup { file: "app/cgroup.freeze".into() },
+        ] {
+            let error = ensure_no_blockers(&[blocker]).unwrap_err().to_string();
+            assert!(!error.contains("migrat"), "{error}");
+        }
+    }
 
     #[test]
     fn image_size_excludes_precopied_memory() {

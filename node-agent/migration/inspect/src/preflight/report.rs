@@ -1,5 +1,5 @@
 //! The result of the preflight checks, and the messages shown to the user who requested the
-//! migration.
+//! migration or checkpoint. A blocker that applies to both names neither.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -205,9 +205,9 @@ pub enum Blocker {
     },
     /// A control file in one of the container's own cgroups has a value that can't be restored.
     #[error(
-        "the container has set /sys/fs/cgroup/{file}, but a cgroup can't migrate if it is frozen \
-         or threaded, limits a device, or has both processes and children: undo that, for example \
-         with `systemctl thaw`"
+        "the container has set /sys/fs/cgroup/{file}, but a cgroup can't be restored if it is \
+         frozen or threaded, limits a device, or has both processes and children: undo that, for \
+         example with `systemctl thaw`"
     )]
     Cgroup { file: PathBuf },
     /// The container has a mount that neither CRIU nor Dray can recreate.

@@ -98,7 +98,7 @@ pub enum ProcessCondition {
     /// CRIU would restore this socket without its keys, so its peers would drop all its segments.
     #[error(
         "has a socket with TCP-MD5 or TCP-AO keys (fd {0}): disable TCP authentication in the \
-         application, or restart the task on the other node"
+         application, or restart the task instead"
     )]
     TcpKeys(i32),
     /// The process would skip or repeat entries of this directory.
@@ -110,8 +110,8 @@ pub enum ProcessCondition {
     /// This open file names a process by its start time, which a restore changes.
     #[error(
         "holds the lock file {0}, which names a start time, and would look stale after a \
-         migration or a restore: have the application release the lock or use flock (for Python's \
-         filelock: FileLock), or restart the task on the other node"
+         restore: have the application release the lock or use flock (for Python's filelock: \
+         FileLock), or restart the task instead"
     )]
     LockFile(PathBuf),
 }

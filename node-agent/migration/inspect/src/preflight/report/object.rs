@@ -80,7 +80,7 @@ impl UnsupportedObject {
             | Self::Terminal { .. }
             | Self::MessageQueue { .. }
             | Self::SecretMemory => {
-                "this object cannot be migrated, so the application must close it first"
+                "this object cannot be saved, so the application must close it first"
             }
         }
     }
