@@ -81,7 +81,7 @@ pub enum VerifyError {
     Unconfined(String),
     /// The restored container differs from the frozen one.
     #[error(
-        "the migration would change the task: {0} (see \"Verification\" in docs/compatibility.md)"
+        "the restore would change the task: {0} (see \"Verification\" in docs/compatibility.md)"
     )]
     Changed(String),
     /// The restored container's memory differs from the frozen one's.

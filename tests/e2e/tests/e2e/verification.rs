@@ -94,7 +94,7 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
 
             let named = moved
                 .failure
-                .split_once("the migration would change the task: ")
+                .split_once("the restore would change the task: ")
                 .map_or("", |parts| parts.1);
             ensure!(named.contains(&row.to_string()), "{row:?}: {moved:?}");
             ensure!(
