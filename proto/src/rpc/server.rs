@@ -1,13 +1,15 @@
 //! The server's side of a call.
 
 use std::convert::Infallible;
+use std::iter;
 use std::marker::PhantomData;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{FutureExt as _, Stream, StreamExt, TryStreamExt};
 use http_body_util::{BodyExt as _, StreamBody};
 use tonic::body::Body;
 use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
@@ -151,32 +153,47 @@ async fn respond(
 
 /// Encodes a call's responses, and then its status.
 ///
-/// Each message gets its own encoder, because tonic's never shrinks its buffer. A long-lived
-/// stream, such as a node's session or a watch, would keep the space of its largest message.
+/// Each frame gets its own encoder, because tonic's never shrinks its buffer. A long-lived stream,
+/// such as a node's session or a watch, would keep the space of its largest message.
+///
+/// Messages that are ready share a frame, because h2 closes a connection that has too many small
+/// frames unread.
 fn encode(responses: Responses, limit_bytes: Option<usize>) -> Body {
-    let frames = stream::unfold(Some(responses), move |responses| async move {
-        let mut responses = responses?;
-        let message = stream::iter(responses.next().await);
+    let mut responses = responses.peekable();
+    let mut has_ended = false;
+
+    let frames = stream::poll_fn(move |context| {
+        if has_ended {
+            return Poll::Ready(None);
+        }
+
+        // The encoder takes further messages until its frame is full. An error is left for the next
+        // frame, because the encoder would keep it.
+        let first = ready!(responses.poll_next_unpin(context));
+        let further = iter::from_fn(|| {
+            Pin::new(&mut responses).next_if(|next| next.is_ok()).now_or_never().flatten()
+        });
+        let messages = stream::iter(first.into_iter().chain(further));
 
         // For an error, or without a message, the frame is the trailers, which end the call.
         let no_compression = SingleMessageCompressionOverride::Disable;
-        let encoder = EncodeBody::new_server(Codec, message, None, no_compression, limit_bytes);
-        let frame = Box::pin(encoder).frame().await?;
+        let encoder = EncodeBody::new_server(Codec, messages, None, no_compression, limit_bytes);
+        let frame = ready!(Box::pin(encoder).frame().poll_unpin(context));
 
-        let is_message = frame.as_ref().is_ok_and(|frame| frame.is_data());
-        Some((frame, is_message.then_some(responses)))
+        has_ended = !matches!(&frame, Some(Ok(frame)) if frame.is_data());
+        Poll::Ready(frame)
     });
 
-    Body::new(StreamBody::new(frames.fuse()))
+    Body::new(StreamBody::new(frames))
 }
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
     use tonic::Code;
 
     use super::*;
     use crate::internal::RelayedBytes;
+    use crate::rpc::YIELD_BYTES;
 
     fn message(size: usize) -> Result<RelayedBytes, Status> {
         Ok(RelayedBytes { data: vec![1; size].into() })
@@ -192,8 +209,20 @@ mod tests {
     }
 
     #[test]
+    fn ready_messages_share_frames_of_a_limited_size() {
+        let responses = stream::iter([1, 1, YIELD_BYTES, 1, 1].map(message));
+        let body = encode(respond_all(responses), None);
+        let frames = body.into_data_stream().try_collect::<Vec<_>>();
+        let frames = frames.now_or_never().unwrap().unwrap();
+
+        // A message of one byte takes eight, with its field's and gRPC's headers.
+        assert_eq!(frames.len(), 2);
+        assert_eq!(frames[1].len(), 16);
+    }
+
+    #[test]
     fn first_error_ends_the_call() {
-        let check = |second, limit_bytes, message_count, code| {
+        let check = |second, limit_bytes, data_frame_count, code| {
             let responses = stream::iter([message(1), second, message(1)]);
             let body = encode(respond_all(responses), limit_bytes);
             let frames = http_body_util::BodyStream::new(body).try_collect::<Vec<_>>();
@@ -201,11 +230,11 @@ mod tests {
 
             let trailers = frames.pop().unwrap().into_trailers().unwrap();
             assert_eq!(Status::from_header_map(&trailers).unwrap().code(), code);
-            assert_eq!(frames.len(), message_count);
+            assert_eq!(frames.len(), data_frame_count);
         };
 
-        check(message(1000), None, 3, Code::Ok);
-        check(message(1000), Some(100), 1, Code::OutOfRange);
+        check(message(1000), None, 1, Code::Ok);
+        check(message(1000), Some(100), 0, Code::OutOfRange);
         check(Err(Status::aborted("")), None, 1, Code::Aborted);
     }
 
