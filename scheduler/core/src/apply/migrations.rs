@@ -104,9 +104,9 @@ fn possible_migrations(
         .filter_map(|other| state.task(&other.task))
         .collect();
 
-    let snapshot = ClusterSnapshot::new(state);
+    let mut snapshot = ClusterSnapshot::new(state);
     let overrides = MigrationOverrides::default();
-    check_affinity_group(&snapshot, task, &available, &planned.target, &overrides)
+    check_affinity_group(&mut snapshot, task, &available, &planned.target, &overrides)
         .unwrap_or_default()
 }
 

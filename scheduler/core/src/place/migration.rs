@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use dray_model::ids::{MigrationId, NodeName, TaskId};
+use dray_model::ids::{MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, WorkloadKind};
 use dray_model::task::Migratability;
@@ -197,6 +197,8 @@ pub(crate) enum TargetSelection<'a> {
     Best,
 }
 
+type TasksByWorkload<'a> = BTreeMap<WorkloadName, BTreeMap<TaskId, &'a Task>>;
+
 /// Checks that all `tasks` can migrate together to the selected targets.
 ///
 /// # Errors
@@ -214,6 +216,12 @@ pub(crate) fn check_migrations(
         TargetSelection::Best => None,
     };
 
+    let mut unassigned: BTreeMap<Option<&NodeName>, TasksByWorkload<'_>> = BTreeMap::new();
+    for task in tasks.iter().filter_map(|id| state.task(id)) {
+        let workloads = unassigned.entry(target_of(&task.id)).or_default();
+        workloads.entry(task.id.workload.clone()).or_default().insert(task.id.clone(), task);
+    }
+
     let mut migrations: BTreeMap<TaskId, FeasibleMigration> = BTreeMap::new();
     for id in tasks {
         // An earlier task may have taken this one along.
@@ -223,14 +231,13 @@ pub(crate) fn check_migrations(
 
         let task = state.task(id).ok_or_else(|| Refusal::UnknownTask { task: id.clone() })?;
         let target = target_of(id);
-        let available: Vec<&Task> = tasks
-            .iter()
-            .filter(|other| !migrations.contains_key(*other) && target_of(other) == target)
-            .filter_map(|other| state.task(other))
-            .collect();
+        let workloads = unassigned.entry(target).or_default();
+        let available = possible_partners(state, task, workloads);
         let group = match target {
-            Some(target) => check_affinity_group(&snapshot, task, &available, target, overrides)?,
-            None => place_affinity_group(&snapshot, task, &available, overrides)?,
+            Some(target) => {
+                check_affinity_group(&mut snapshot, task, &available, target, overrides)?
+            }
+            None => place_affinity_group(&mut snapshot, task, &available, overrides)?,
         };
         // With `Chosen`, a missing target means that the leader found none for this task. Refuse
         // that only after the check above, because its error says why no node fits. If the check
@@ -240,10 +247,7 @@ pub(crate) fn check_migrations(
         }
 
         for (member, feasible) in group {
-            // The next task must not count on the same free capacity.
-            if let Some(task) = state.task(&member) {
-                snapshot.migrate(task, &feasible.target);
-            }
+            workloads.entry(member.workload.clone()).or_default().remove(&member);
             migrations.insert(member, feasible);
         }
     }
@@ -251,12 +255,37 @@ pub(crate) fn check_migrations(
     Ok(migrations.into_iter().collect())
 }
 
-/// Finds the best node to which `task` can migrate together with its [`affinity_group`].
+/// Returns those of `tasks` that the [`affinity_group`] of `task` may contain, on any node. Their
+/// number doesn't grow with a workload's replicas.
+fn possible_partners<'a>(state: &State, task: &Task, tasks: &TasksByWorkload<'a>) -> Vec<&'a Task> {
+    let mut partners = Vec::new();
+    let mut visited = BTreeSet::new();
+    let mut unvisited: Vec<_> = state.template_of(task).into_iter().collect();
+    while let Some(template) = unvisited.pop() {
+        for workload in &template.affinity.with {
+            let Some(replicas) = tasks.get(workload) else { continue };
+            if !visited.insert(workload) {
+                continue;
+            }
+
+            // A task that names its own workload needs a second one.
+            for &partner in replicas.values().take(2) {
+                partners.push(partner);
+                unvisited.extend(state.template_of(partner));
+            }
+        }
+    }
+
+    partners
+}
+
+/// Finds the best node to which `task` can migrate together with its [`affinity_group`], and adds
+/// those migrations to `snapshot`.
 ///
 /// # Errors
 /// The reason why `task` can't migrate, or else the first blocker on the node that suits it best.
 fn place_affinity_group(
-    snapshot: &ClusterSnapshot<'_>,
+    snapshot: &mut ClusterSnapshot<'_>,
     task: &Task,
     available: &[&Task],
     overrides: &MigrationOverrides,
@@ -268,8 +297,12 @@ fn place_affinity_group(
 
     let mut refusals = Vec::new();
     for node in ranking.nodes() {
-        match check_affinity_group(snapshot, task, available, &node.name, overrides) {
-            Ok(migrations) => return Ok(migrations),
+        let mut trial = snapshot.clone();
+        match check_affinity_group(&mut trial, task, available, &node.name, overrides) {
+            Ok(migrations) => {
+                *snapshot = trial;
+                return Ok(migrations);
+            }
             Err(refusal) => refusals.push(refusal),
         }
     }
@@ -277,12 +310,13 @@ fn place_affinity_group(
     Err(refusals.into_iter().next().unwrap_or_else(|| no_target(&task.id, &ranking)))
 }
 
-/// Checks that `task` and the rest of its [`affinity_group`] can all migrate to `target`.
+/// Checks that `task` and the rest of its [`affinity_group`] can all migrate to `target`, and adds
+/// those migrations to `snapshot`, so that no other task counts on the same free capacity.
 ///
 /// # Errors
-/// The first blocker found.
+/// The first blocker found. `snapshot` may then have some of the migrations.
 pub(crate) fn check_affinity_group(
-    snapshot: &ClusterSnapshot<'_>,
+    snapshot: &mut ClusterSnapshot<'_>,
     task: &Task,
     available: &[&Task],
     target: &NodeName,
@@ -290,11 +324,10 @@ pub(crate) fn check_affinity_group(
 ) -> Result<Vec<(TaskId, FeasibleMigration)>, Refusal> {
     let group = affinity_group(snapshot, task, available, target);
 
-    let mut snapshot = snapshot.clone();
     let mut migrations = Vec::new();
     for member in &group {
         let request = MigrationRequest { task: &member.id, target: Some(target), overrides };
-        migrations.push((member.id.clone(), check_group_member(&snapshot, request, &group)?));
+        migrations.push((member.id.clone(), check_group_member(snapshot, request, &group)?));
         snapshot.migrate(member, target);
     }
 
@@ -446,6 +479,45 @@ mod tests {
     use super::*;
     use crate::command::{ImportedImage, Op};
     use crate::testing;
+
+    #[test]
+    fn possible_partners_are_two_tasks_of_each_needed_workload() {
+        let mut state = testing::cluster(1);
+        let image = ImportedImage {
+            node: "node-1".parse().unwrap(),
+            reference: "web:1".into(),
+            digest: "sha256:a".into(),
+            size_bytes: 1,
+            charge: None,
+        };
+        testing::run(&mut state, Op::ImportImage(image)).unwrap();
+
+        for (name, partner) in [("c", None), ("b", Some("c")), ("a", Some("b")), ("d", None)] {
+            let name: WorkloadName = name.parse().unwrap();
+            let mut spec = testing::workload_spec();
+            spec.replicas = 3;
+            spec.template.affinity.with =
+                partner.iter().map(|name| name.parse().unwrap()).collect();
+
+            let apply =
+                Op::ApplyWorkload { name: name.clone(), labels: [].into(), spec: spec.into() };
+            testing::run(&mut state, apply).unwrap();
+            for slot in 0..3 {
+                testing::run(&mut state, Op::CreateTask { workload: name.clone(), slot }).unwrap();
+            }
+        }
+
+        let mut tasks = TasksByWorkload::new();
+        for name in state.workloads().keys() {
+            let replicas = state.tasks_of(name).map(|task| (task.id.clone(), task));
+            tasks.insert(name.clone(), replicas.collect());
+        }
+
+        let task = state.task(&"a-0".parse().unwrap()).unwrap();
+        let partners = possible_partners(&state, task, &tasks);
+        let names: Vec<String> = partners.iter().map(|task| task.id.to_string()).collect();
+        assert_eq!(names, ["b-0", "b-1", "c-0", "c-1"]);
+    }
 
     #[test]
     fn migration_avoids_a_node_that_uses_its_device_numbers() {
