@@ -442,6 +442,28 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
 }
 
 #[test]
+fn migrate_dry_run_names_the_group_only_for_a_group() {
+    let groups = |line: &str| {
+        let recorded: Recorder<String> = Recorder::default();
+        let requests = recorded.clone();
+        let script = Script {
+            preflight: Box::new(move |request| {
+                requests.add(request.group.join(","));
+                Ok(wire::PreflightMigrationResponse::default())
+            }),
+            ..Default::default()
+        };
+
+        let (code, _, err) = Schedulers::new().with(script).run(line);
+        assert_eq!(code, 0, "{err}");
+        recorded.all()
+    };
+
+    assert_eq!(groups("migrate web-0 db-0 --dry-run"), ["", ""]);
+    assert_eq!(groups("migrate web-0 db-0 --group --dry-run"), ["web-0,db-0", "web-0,db-0"]);
+}
+
+#[test]
 fn ctrl_c_stops_waiting_but_not_the_migration() {
     use Watched::{Migration, Synced};
 

@@ -36,11 +36,11 @@ use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
 use dray_model::{Liveness, MigrationPhase, Node, Task, VolumeId};
 pub use migration::{
-    FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets,
+    FeasibleMigration, TargetSelection, can_migrate, check_migrations, choose_targets,
     separation_warning,
 };
 pub(crate) use migration::{
-    TargetSelection, affinity_group, check_affinity_group, check_migrations, migration_constraints,
+    MigrationRequest, affinity_group, check_affinity_group, check_migration, migration_constraints,
 };
 pub(crate) use migration::{check_allowed, check_preflight};
 pub(crate) use params::{best_tracking, checkpoint_params};

@@ -171,7 +171,9 @@ impl Api {
         let mut migrations = Vec::new();
         for id in ids {
             let mut migration: wire::Migration = self.written(&state, &id)?;
-            let warning = state.migration(id).and_then(|m| separation_warning(&state, &m.task));
+            let warning = state
+                .migration(id)
+                .and_then(|m| separation_warning(&state, &m.task, &BTreeSet::new()));
             migration.warnings.extend(warning);
             migrations.push(migration);
         }

@@ -1,18 +1,20 @@
 //! Migration preflight checks. Combines the scheduler's checks with the source agent's inspection
 //! of the task, without changing anything.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use dray_api::spec::read_overrides;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::is_older;
+use dray_model::spec::MigrationOverrides;
 use dray_proto::internal::PreflightRequest;
 use dray_proto::json::to_json;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::Refusal;
 use dray_scheduler_core::place::{
-    ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration, separation_warning,
+    ClusterSnapshot, FeasibleMigration, TargetSelection, check_migrations, separation_warning,
 };
 use tonic::Status;
 use wire::Severity;
@@ -23,6 +25,15 @@ use super::error::{parse_field, parse_optional, refusal_status};
 /// Timeout for the preflight check in which the agent on a migration's source node inspects the
 /// task. Thousands of sockets take seconds. It must stay below `clusterctl`'s `INSPECTION_TIMEOUT`.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// A parsed request for the preflight checks of one task.
+struct PreflightParams {
+    task: TaskId,
+    /// All tasks that would migrate together, including `task`.
+    group: BTreeSet<TaskId>,
+    target: Option<NodeName>,
+    overrides: MigrationOverrides,
+}
 
 /// A request for the agent on a migration's source node to check whether the task can migrate, and
 /// that agent's address.
@@ -42,42 +53,45 @@ impl Api {
         request: wire::PreflightMigrationRequest,
     ) -> Result<wire::PreflightMigrationResponse, Status> {
         let task: TaskId = parse_field(&request.task, "task")?;
-        self.authorize(&[format!("task/{task}")], "").await?;
-        let target = parse_optional(&request.target, "target")?;
-        let overrides = read_overrides(request.policy.unwrap_or_default())?;
-        let migration_request =
-            MigrationRequest { task: &task, target: target.as_ref(), overrides: &overrides };
+        let mut group = BTreeSet::from([task.clone()]);
+        for member in &request.group {
+            group.insert(parse_field(member, "group")?);
+        }
+
+        let objects: Vec<String> = group.iter().map(|member| format!("task/{member}")).collect();
+        self.authorize(&objects, "").await?;
+        let params = PreflightParams {
+            task,
+            group,
+            target: parse_optional(&request.target, "target")?,
+            overrides: read_overrides(request.policy.unwrap_or_default())?,
+        };
 
         // As in `migrate`, usage metrics help to choose a target but never override the user's
         // choice.
-        let loads = if target.is_none() {
+        let loads = if params.target.is_none() {
             crate::nodes::usage::loads(&self.cluster).await
         } else {
             Default::default()
         };
 
-        let prepared = self
-            .read(|state| {
-                prepare_preflight(&ClusterSnapshot::with_loads(state, &loads), migration_request)
-            })
-            .await?;
-        match prepared {
+        let state = self.snapshot().await?;
+        let source = state.task(&params.task).and_then(|task| task.node.clone());
+        let prepare =
+            move || prepare_preflight(ClusterSnapshot::with_loads(&state, &loads), &params);
+        match self.compute_on_thread(prepare).await? {
             Ok(preflight) => Ok(self.inspect_on_source(preflight).await),
             // A wrong request is an error. Any other refusal is the answer to the user's question.
             Err(refusal @ (Refusal::UnknownTask { .. } | Refusal::Invalid { .. })) => {
                 Err(refusal_status(refusal))
             }
-            Err(refusal) => {
-                let source =
-                    self.read(|state| state.task(&task).and_then(|task| task.node.clone())).await?;
-                Ok(wire::PreflightMigrationResponse {
-                    task: request.task,
-                    source: source.map(String::from).unwrap_or_default(),
-                    target: request.target,
-                    findings: vec![finding(Severity::Blocker, "Scheduler", refusal.to_string())],
-                    ..Default::default()
-                })
-            }
+            Err(refusal) => Ok(wire::PreflightMigrationResponse {
+                task: request.task,
+                source: source.map(String::from).unwrap_or_default(),
+                target: request.target,
+                findings: vec![finding(Severity::Blocker, "Scheduler", refusal.to_string())],
+                ..Default::default()
+            }),
         }
     }
 
@@ -115,26 +129,34 @@ impl Api {
     }
 }
 
-/// Runs the scheduler's checks of a migration, and builds the request for the source's agent.
+/// Runs the scheduler's checks of the whole group, and builds the request for the agent on the
+/// task's source node.
 fn prepare_preflight(
-    snapshot: &ClusterSnapshot<'_>,
-    migration_request: MigrationRequest<'_>,
+    snapshot: ClusterSnapshot<'_>,
+    params: &PreflightParams,
 ) -> Result<SourcePreflight, Refusal> {
+    let PreflightParams { task, group, target, overrides } = params;
     let state = snapshot.state();
-    let migration = check_migration(snapshot, migration_request)?;
+
+    let selection = target.as_ref().map_or(TargetSelection::Best, TargetSelection::Node);
+    let (_, migration) = check_migrations(snapshot, group, overrides, selection)?
+        .into_iter()
+        .find(|(member, _)| member == task)
+        .ok_or_else(|| Refusal::UnknownTask { task: task.clone() })?;
+
     let target = &state.require_node(&migration.target)?.info;
     let source = &state.require_node(&migration.source)?.info;
-    let epoch = state.task(migration_request.task).map(|task| task.epoch.0).unwrap_or_default();
+    let epoch = state.task(task).map(|task| task.epoch.0).unwrap_or_default();
 
     let request = PreflightRequest {
-        task: migration_request.task.to_string(),
+        task: task.to_string(),
         epoch,
         params: to_json(&migration.params),
         target: migration.target.to_string(),
         target_address: target.peer_address.to_string(),
     };
     let kernel = older_kernel_warning(&target.capabilities.kernel, &source.capabilities.kernel);
-    let affinity = separation_warning(state, migration_request.task)
+    let affinity = separation_warning(state, task, group)
         .map(|message| finding(Severity::Warning, "Affinity", message));
     let scheduler_findings = kernel.into_iter().chain(affinity).collect();
 

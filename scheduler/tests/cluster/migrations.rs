@@ -113,6 +113,47 @@ async fn preflight_combines_scheduler_and_source_findings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn preflight_checks_a_group_as_a_whole() {
+    let (lab, mut source, mut target) = with_two_nodes().await;
+    let admin = lab.admin(lab.leader().await);
+
+    let mut web = workload("web", 1);
+    let spec = web.workload.as_mut().unwrap().spec.as_mut().unwrap();
+    spec.template.as_mut().unwrap().affinity =
+        Some(wire::Affinity { with: vec!["redis".into()], ..Default::default() });
+    WorkloadServiceClient::new(admin.clone()).put_workload(web).await.unwrap();
+
+    source.until(|assignment| assignment.tasks.len() == 2).await;
+    source.report_running().await;
+    until("a second running task", || async {
+        let task = get::<wire::Task>(admin.clone(), "web-0").await.ok()?;
+        (task.phase() == wire::TaskPhase::Running).then_some(())
+    })
+    .await;
+    source.heartbeat(2).await.unwrap();
+    target.heartbeat(2).await.unwrap();
+
+    let ask = async |task: &str, group: &[&str]| {
+        let request = wire::PreflightMigrationRequest {
+            task: task.into(),
+            group: group.iter().map(ToString::to_string).collect(),
+            ..Default::default()
+        };
+        let mut client = MigrationServiceClient::new(admin.clone());
+        client.preflight_migration(request).await.unwrap().into_inner()
+    };
+    let has_finding = |answer: wire::PreflightMigrationResponse, check: &str| {
+        answer.findings.iter().any(|finding| finding.check == check)
+    };
+
+    assert!(has_finding(ask("web-0", &[]).await, "Scheduler"));
+    assert_eq!(ask("web-0", &["redis-0"]).await.target, "node-2");
+
+    assert!(has_finding(ask("redis-0", &[]).await, "Affinity"));
+    assert!(!has_finding(ask("redis-0", &["redis-0", "web-0"]).await, "Affinity"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unreachable_source_is_a_blocker() {
     let lab = TestCluster::start();
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

@@ -13,7 +13,6 @@ use dray_proto::v1::{
 };
 
 use super::Args;
-use super::start::create_group;
 use crate::flag_names::with_flag_names;
 use crate::output::migration::{format_engine, format_params};
 use crate::output::text::{bytes, count, manifest_duration, micros};
@@ -37,19 +36,13 @@ pub(super) async fn run(
             task: task.clone(),
             target: target.into(),
             policy: Some(args.params.policy()),
+            group: if args.group { tasks.to_vec() } else { Vec::new() },
         };
         let ask = async |channel| {
             MigrationServiceClient::new(channel).preflight_migration(request.clone()).await
         };
         let response = client.call_with(RetryPolicy::FailFast, Some(INSPECTION_TIMEOUT), ask).await;
         responses.push(response.map_err(with_flag_names)?);
-    }
-
-    let blocked = responses.iter().any(is_blocked);
-    if args.group && !blocked {
-        // Each task can migrate individually, but only the scheduler knows whether they can as a
-        // group. Because of `--dry-run`, this request only validates.
-        create_group(args, tasks, target, client).await?;
     }
 
     match args.output {
@@ -68,6 +61,7 @@ pub(super) async fn run(
         }
     }
 
+    let blocked = responses.iter().any(is_blocked);
     Ok(if blocked { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 

@@ -97,7 +97,7 @@ async fn create(
         task: task.to_owned(),
         target: target.to_owned(),
         request_id: request_id(),
-        validate_only: args.dry_run,
+        validate_only: false,
         policy: Some(args.params.policy()),
     };
     let create = async |channel| {
@@ -107,7 +107,7 @@ async fn create(
 }
 
 /// Starts a migration group atomically: either all migrations start or none does.
-pub(super) async fn create_group(
+async fn create_group(
     args: &Args,
     tasks: &[String],
     target: &str,
@@ -117,7 +117,7 @@ pub(super) async fn create_group(
         tasks: tasks.to_vec(),
         target: target.to_owned(),
         request_id: request_id(),
-        validate_only: args.dry_run,
+        validate_only: false,
         policy: Some(args.params.policy()),
     };
     let create = async |channel| {

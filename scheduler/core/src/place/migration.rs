@@ -29,12 +29,12 @@ pub struct FeasibleMigration {
 
 /// A request to migrate one task.
 #[derive(Debug, Clone, Copy)]
-pub struct MigrationRequest<'a> {
-    pub task: &'a TaskId,
+pub(crate) struct MigrationRequest<'a> {
+    pub(crate) task: &'a TaskId,
     /// The target node. `None` selects the best node.
-    pub target: Option<&'a NodeName>,
+    pub(crate) target: Option<&'a NodeName>,
     /// Settings that override the workload's migration policy for this migration only.
-    pub overrides: &'a MigrationOverrides,
+    pub(crate) overrides: &'a MigrationOverrides,
 }
 
 impl<'a> MigrationRequest<'a> {
@@ -49,7 +49,7 @@ impl<'a> MigrationRequest<'a> {
 ///
 /// # Errors
 /// The first blocker found.
-pub fn check_migration(
+pub(crate) fn check_migration(
     snapshot: &ClusterSnapshot<'_>,
     request: MigrationRequest<'_>,
 ) -> Result<FeasibleMigration, Refusal> {
@@ -120,12 +120,12 @@ pub fn can_migrate(state: &State, task: &Task) -> bool {
 }
 
 /// Warns if a task is the last of its workload to leave a node on which another task must run with
-/// that workload (`affinity.with`). Tasks that are migrating count as having left.
-pub fn separation_warning(state: &State, id: &TaskId) -> Option<String> {
+/// that workload (`affinity.with`). Tasks that are migrating or in `group` count as having left.
+pub fn separation_warning(state: &State, id: &TaskId, group: &BTreeSet<TaskId>) -> Option<String> {
     let node = state.task(id)?.node.as_ref()?;
     let staying: Vec<&Task> = state
         .tasks_on(node)
-        .filter(|task| task.id != *id && task.migration.is_none())
+        .filter(|task| task.id != *id && task.migration.is_none() && !group.contains(&task.id))
         .filter(|task| task.desired == DesiredState::Run && !state.has_exited(task))
         .collect();
     if staying.iter().any(|task| task.id.workload == id.workload) {
@@ -188,7 +188,7 @@ pub(crate) fn migration_constraints<'a>(
 
 /// How target nodes are selected for a set of migrations.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum TargetSelection<'a> {
+pub enum TargetSelection<'a> {
     /// All tasks migrate to the given node.
     Node(&'a NodeName),
     /// Each task migrates to the node already chosen for it.
@@ -203,7 +203,7 @@ type TasksByWorkload<'a> = BTreeMap<WorkloadName, BTreeMap<TaskId, &'a Task>>;
 ///
 /// # Errors
 /// The first blocker found.
-pub(crate) fn check_migrations(
+pub fn check_migrations(
     mut snapshot: ClusterSnapshot<'_>,
     tasks: &BTreeSet<TaskId>,
     overrides: &MigrationOverrides,

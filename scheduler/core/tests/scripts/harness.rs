@@ -159,7 +159,8 @@ impl Harness {
                 show::result(&checked.map(|()| Reply::Done))
             }
             "separation" => {
-                separation_warning(&self.state, &args.at(1).parse().unwrap()).into_iter().collect()
+                let task = args.at(1).parse().unwrap();
+                separation_warning(&self.state, &task, &[].into()).into_iter().collect()
             }
             "conditions" => show::conditions(&self.state, args.at(1), self.now_ms),
             "objects" => self
