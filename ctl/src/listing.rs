@@ -285,7 +285,7 @@ async fn fetch_or_last_known(
     Ok(Listed { objects, is_stale: true })
 }
 
-/// Warns, once, if the state of a task may be stale because its node is missing heartbeats.
+/// Warns, once, if the state of a task may be stale because its node can't report.
 fn warn_about_silent_node(objects: &[Object], out: &mut Printer) {
     for object in objects {
         if let Object::Task(task) = object

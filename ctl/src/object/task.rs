@@ -57,9 +57,6 @@ impl ApiObject for wire::Task {
 
     fn remark(&self, now_ms: u64) -> String {
         match self.phase() {
-            TaskPhase::Running if self.node_silent => {
-                format!("{} is not responding; the task may be frozen", self.node)
-            }
             TaskPhase::BackOff | TaskPhase::Failed if self.retry_at.ms() > now_ms => {
                 format!(
                     "{}; retrying in {}s",
@@ -301,6 +298,19 @@ pub(crate) fn is_running(task: &wire::Task) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn scheduler_says_why_a_status_is_unknown() {
+        let task = wire::Task {
+            phase: TaskPhase::Running.into(),
+            node_silent: true,
+            message: "the cluster is on hold".into(),
+            ..Default::default()
+        };
+
+        assert_eq!(phase_status(&task), "Unknown");
+        assert_eq!(task.remark(0), "the cluster is on hold");
+    }
 
     #[test]
     fn wide_table_says_why_a_task_may_not_migrate() {

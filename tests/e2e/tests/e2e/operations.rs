@@ -107,7 +107,7 @@ fn check_watch_prints_only_json(cluster: &Cluster) -> Result<()> {
 
 fn check_silent_node_is_shown(cluster: &Cluster) -> Result<()> {
     ctl(cluster, "local disconnect node-1")?;
-    wait_for_output(cluster, "get tasks", "node-1 is not responding")?;
+    wait_for_output(cluster, "get tasks", "node-1 is silent")?;
     let tasks = ctl(cluster, "get tasks --node node-1")?;
     ctl(cluster, "local reconnect node-1")?;
     ensure!(!tasks.contains("Running"), "{tasks}");
