@@ -231,8 +231,12 @@ impl LivenessTracker {
         let session = self.sessions.get_mut(&node.name)?;
         let lost_for_ms = now_ms.saturating_sub(*session.lost_ms.get_or_insert(now_ms));
 
-        // The extra tenth allows for clocks that run at different speeds.
-        let has_passed = |lease_ms: u64| lease_ms.saturating_add(lease_ms / 10) <= lost_for_ms;
+        // An agent treats a lease up to its node's as the node's own, which expired before the
+        // loss. For a longer one, the extra tenth allows for clocks that run at different speeds.
+        let node_lease_ms = self.timing.lease_ms;
+        let has_passed = |lease_ms: u64| {
+            lease_ms <= node_lease_ms || lease_ms.saturating_add(lease_ms / 10) <= lost_for_ms
+        };
         let leases = state.tasks_on(&node.name).map(|task| state.epoch_grants().lease_ms(&task.id));
         let lease_ms = leases
             .filter(|lease_ms| has_passed(*lease_ms) && !node.has_expired(*lease_ms))
@@ -405,6 +409,10 @@ impl LivenessTracker {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use dray_model::spec::WorkloadSpec;
+
     use super::*;
     use crate::testing;
 
@@ -553,6 +561,31 @@ mod tests {
         );
 
         assert!(fixture.lost(20_005).is_empty(), "only the previous session was lost");
+    }
+
+    #[test]
+    fn only_a_lease_beyond_the_nodes_delays_a_failover() {
+        let table =
+            [(5_000, 0, true), (7_000, 0, true), (8_000, 8_799, false), (8_000, 8_800, true)];
+        for (lease_ms, lost_for_ms, is_vacant) in table {
+            let Fixture { mut state, mut tracker } = Fixture::new(1, 0);
+            let lease = Some(Duration::from_millis(lease_ms));
+            let spec = WorkloadSpec { lease, ..testing::workload_spec() };
+            let (id, node) = testing::place_task(&mut state, spec);
+            let session = state.session(&node).unwrap();
+            testing::run(&mut state, Op::MarkNodeLost { node, session }).unwrap();
+
+            for now_ms in [10_000, 10_000 + lost_for_ms] {
+                for op in tracker.verdicts(&state, now_ms) {
+                    if matches!(op, Op::ExpireLeases { .. }) {
+                        testing::run(&mut state, op).unwrap();
+                    }
+                }
+            }
+
+            let task = state.task(&id).unwrap();
+            assert_eq!(state.is_vacant(task), is_vacant, "{lease_ms} after {lost_for_ms}");
+        }
     }
 
     #[test]

@@ -2,12 +2,13 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
-use dray_model::spec::Labels;
+use dray_model::spec::{Labels, WorkloadSpec};
 
 use crate::apply::apply;
-use crate::command::{Command, Op};
+use crate::command::{Command, ImportedImage, Op};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -65,8 +66,33 @@ pub(crate) fn join(state: &mut State, number: u8) {
 }
 
 /// Returns the spec of a service whose container declares the port 80.
-pub(crate) fn workload_spec() -> dray_model::spec::WorkloadSpec {
+pub(crate) fn workload_spec() -> WorkloadSpec {
     let container = serde_json::json!({"name": "main", "image": "web:1", "ports": [{"port": 80}]});
     let spec = serde_json::json!({"kind": "service", "replicas": 1, "template": {"containers": [container]}});
-    serde_json::from_value::<dray_model::spec::WorkloadSpec>(spec).unwrap().with_defaults()
+    serde_json::from_value::<WorkloadSpec>(spec).unwrap().with_defaults()
+}
+
+/// Applies the workload `web`, whose image must be `web:1`, and places its first task on `node-1`.
+pub(crate) fn place_task(state: &mut State, spec: WorkloadSpec) -> (TaskId, NodeName) {
+    let id: TaskId = "web-0".parse().unwrap();
+    let node: NodeName = "node-1".parse().unwrap();
+    let image = ImportedImage {
+        node: node.clone(),
+        reference: "web:1".into(),
+        digest: "sha256:a".into(),
+        size_bytes: 1,
+        charge: None,
+    };
+
+    let name = id.workload.clone();
+    for op in [
+        Op::ImportImage(image),
+        Op::ApplyWorkload { name, labels: Labels::new(), spec: spec.into() },
+        Op::CreateTask { workload: id.workload.clone(), slot: 0 },
+        Op::Place { task: id.clone(), node: node.clone() },
+    ] {
+        run(state, op).unwrap();
+    }
+
+    (id, node)
 }
