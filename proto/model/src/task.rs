@@ -43,6 +43,10 @@ pub struct Task {
     /// it from its container image. Cleared once the task has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<CheckpointName>,
+    /// Whether the task is being stopped only to be restored after its node's reboot. Its count of
+    /// restarts then continues. Cleared once the task is placed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebooted: bool,
     /// The checkpoint after which the task was stopped. The task is not placed again until a
     /// checkpoint is restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -75,7 +75,9 @@ pub(super) fn restore_checkpoints_after_reboot(state: &mut State, node: &NodeNam
     let names: Vec<CheckpointName> = chosen.map(|checkpoint| checkpoint.name.clone()).collect();
     for name in names {
         // The restore is refused for a task that the workload no longer needs.
-        let _ = restore(state, &name, None, false);
+        if let Ok(Reply::Task { task }) = restore(state, &name, None, false) {
+            state.edit_task(&task, |task| task.rebooted = true);
+        }
     }
 }
 
@@ -175,5 +177,64 @@ fn single_task_spec(spec: WorkloadSpec) -> WorkloadSpec {
         floating_ip: None,
         ingress: Vec::new(),
         ..spec
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dray_model::TaskPhase;
+    use dray_model::assignment::{CheckpointEvent, CheckpointReport, TaskReport};
+    use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
+    use dray_model::spec::NodeLossPolicy;
+
+    use super::*;
+    use crate::command::{CheckpointRequest, NodeReport, Op};
+    use crate::testing::{cluster, node_info, place_task, run, workload_spec};
+
+    /// Reports a task's phase, and at least `restarts` restarts.
+    fn report(state: &mut State, id: &TaskId, phase: TaskPhase, restarts: u32) {
+        let task = state.task(id).unwrap();
+        let node = task.node.clone().unwrap();
+        let restarts = restarts.max(task.observed.restarts);
+        let tasks =
+            vec![TaskReport { restarts, ..TaskReport::new(id.clone(), task.epoch, phase, 1) }];
+        let session = state.session(&node).unwrap();
+        run(state, Op::Report(NodeReport { tasks, ..NodeReport::empty(node, session) })).unwrap();
+    }
+
+    #[test]
+    fn restore_continues_the_restart_count_only_after_a_reboot() {
+        let mut state = cluster(1);
+        let spec = WorkloadSpec { on_node_loss: Some(NodeLossPolicy::Restore), ..workload_spec() };
+        let (id, node) = place_task(&mut state, spec);
+        report(&mut state, &id, TaskPhase::Running, 1);
+
+        let name: CheckpointName = "mine".parse().unwrap();
+        let request = CheckpointRequest {
+            task: id.clone(),
+            name: Some(name.clone()),
+            leave_running: true,
+            base: None,
+            origin: CheckpointOrigin::User,
+        };
+        run(&mut state, Op::CreateCheckpoint(request)).unwrap();
+        let file = CheckpointFile { digest: "sha256:b".into(), size_bytes: 1, at_ms: 1 };
+        let event = CheckpointEvent::Taken { file, stats: CheckpointStats::default() };
+        let checkpoints = vec![CheckpointReport { checkpoint: name.clone(), event }];
+        let empty = NodeReport::empty(node.clone(), state.session(&node).unwrap());
+        run(&mut state, Op::Report(NodeReport { checkpoints, ..empty })).unwrap();
+
+        let mut info = Box::new(node_info(1, 1024));
+        info.boot_id = "boot-2".into();
+        let reboot = Op::RegisterNode { name: node.clone(), info };
+        let by_user =
+            Op::RestoreCheckpoint { name, as_workload: None, allow_file_renumbering: false };
+        for (op, restarts) in [(reboot, 2), (by_user, 0)] {
+            run(&mut state, op).unwrap();
+            report(&mut state, &id, TaskPhase::Stopped, 0);
+            run(&mut state, Op::Place { task: id.clone(), node: node.clone() }).unwrap();
+            assert_eq!(state.task(&id).unwrap().observed.restarts, restarts);
+            report(&mut state, &id, TaskPhase::Running, 0);
+        }
     }
 }

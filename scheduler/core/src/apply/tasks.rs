@@ -61,6 +61,7 @@ pub(super) fn put_new(
         migration: None,
         created_ms: now_ms,
         restore,
+        rebooted: false,
         suspended: None,
         paused: false,
         migration_history: Default::default(),
@@ -98,6 +99,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
         observed: status_after_placement(&task, state.clock_ms()),
         migration: None,
         restore: start.checkpoint().map(|checkpoint| checkpoint.name.clone()),
+        rebooted: false,
         nominated_node: None,
         preempted_by: None,
         ..task
@@ -144,10 +146,16 @@ fn lost_node_of(task: &Task) -> Option<&NodeName> {
     if task.observed.phase == TaskPhase::Unknown { task.node.as_ref() } else { None }
 }
 
-/// Rescheduling after a node loss counts as a restart. After a requested stop, the count of
-/// restarts begins again.
+/// Rescheduling after a node loss counts as a restart, and a reboot has been counted already.
+/// After a requested stop, the count of restarts begins again.
 fn status_after_placement(task: &Task, now_ms: u64) -> TaskStatus {
-    let restarts = if lost_node_of(task).is_some() { task.observed.restarts + 1 } else { 0 };
+    let restarts = if lost_node_of(task).is_some() {
+        task.observed.restarts + 1
+    } else if task.rebooted {
+        task.observed.restarts
+    } else {
+        0
+    };
     TaskStatus { phase: TaskPhase::Preparing, restarts, ..TaskStatus::pending(now_ms, "") }
 }
 

@@ -236,6 +236,7 @@ impl<'a> Adoption<'a> {
                 .restore
                 .clone()
                 .filter(|name| self.new.checkpoints.contains_key(name)),
+            rebooted: same_instance.is_some_and(|old| old.rebooted),
             suspended: same_instance.and_then(|old| old.suspended.clone()),
             paused: assigned.paused,
             migration_history: old.map(|old| old.migration_history).unwrap_or_default(),
