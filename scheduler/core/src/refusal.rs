@@ -344,6 +344,13 @@ pub enum Refusal {
         /// The node's tasks that can't be rescheduled while the node might come back.
         tasks: Vec<TaskId>,
     },
+    /// The node has been declared off, but its tasks have no replicas to fail over to.
+    #[error(
+        "node {node} is off, but tasks can't fail over from it: {}; start its machine again, or \
+         use `--force` to abandon the data that has no replica",
+        tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    OffNodeHasTasks { node: NodeName, tasks: Vec<TaskId> },
     /// Deleting the node would make the data in its volumes unreachable.
     #[error(
         "node {node} still has volumes: {}; migrate their tasks, delete the volumes, or use \

@@ -65,6 +65,7 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::NamespaceNotEmpty { .. }
         | R::NodeReady { .. }
         | R::NodeHasTasks { .. }
+        | R::OffNodeHasTasks { .. }
         | R::NodeHasVolumes { .. } => Reason::InUse,
         R::BeingDeleted { .. } | R::NamespaceBeingDeleted { .. } => Reason::BeingDeleted,
         R::LastAdmin { .. } => Reason::LastAdmin,

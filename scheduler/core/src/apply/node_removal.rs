@@ -27,7 +27,11 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     let mut tasks_at_risk = owned_tasks(state, name);
     tasks_at_risk.retain(|task| is_harmed_by_node_deletion(state, task, node.off));
     if !force && !tasks_at_risk.is_empty() {
-        return Err(Refusal::NodeHasTasks { node: name.clone(), tasks: tasks_at_risk });
+        return Err(if node.off {
+            Refusal::OffNodeHasTasks { node: name.clone(), tasks: tasks_at_risk }
+        } else {
+            Refusal::NodeHasTasks { node: name.clone(), tasks: tasks_at_risk }
+        });
     }
 
     let unreplicated: Vec<VolumeId> = state

@@ -102,6 +102,7 @@ scripts!(
     balancing,
     blockers,
     node_loss,
+    node_off,
     departing,
     images,
     requests,
