@@ -127,6 +127,10 @@ pub struct VolumeAssignment {
     /// Whether the volume must already exist on the node. If it is missing, its data is lost, and
     /// the node does not create an empty replacement.
     pub used: bool,
+    /// The volume's creation time in Unix milliseconds, which identifies its backups. The agent
+    /// only keeps it, for a cluster that has lost its log.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub created_ms: u64,
 }
 
 /// What a node must do with a volume on its disk.

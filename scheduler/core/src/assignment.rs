@@ -188,6 +188,7 @@ fn volume_assignment(volume: &Volume) -> VolumeAssignment {
         dir: volume.dir.clone(),
         size_bytes: volume.size_bytes,
         used: volume.used,
+        created_ms: volume.created_ms,
     }
 }
 

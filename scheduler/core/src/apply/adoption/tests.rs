@@ -207,6 +207,21 @@ fn adopted_stop_takes_the_task_out_of_service() {
 }
 
 #[test]
+fn volume_keeps_the_creation_time_that_identifies_its_backups() {
+    let mut live = start();
+    let mut backup = live.clone();
+    for _ in 0..10 {
+        submit(&mut live, Op::TakeSnapshot);
+    }
+    apply(&mut live, "db", 1, with_volume());
+
+    resume(&mut backup, reports(&live)).unwrap();
+
+    let volume = live.volumes().records().values().next().unwrap();
+    assert_eq!(backup.volume(&volume.id).unwrap().created_ms, volume.created_ms);
+}
+
+#[test]
 fn unused_volume_is_adopted_only_if_its_copy_is_certain() {
     let mut live = start();
     let backup = live.clone();

@@ -99,6 +99,7 @@ impl<'a> Adoption<'a> {
                 Candidate { node, dir: &assigned.dir, size_bytes: assigned.size_bytes },
             );
             volume.used |= assigned.used;
+            volume.created_ms = assigned.created_ms;
             volume.project = project.cloned();
             // An assignment also lists the slot's volumes that the template doesn't mount. Those
             // that it does mount get the size and the reservation that the mount requests.
