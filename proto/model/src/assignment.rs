@@ -99,6 +99,10 @@ pub struct TaskAssignment {
     /// Whether the task has terminated permanently. It is never restarted at this fencing epoch,
     /// whatever remains of it on the node.
     pub finished: bool,
+    /// How the task exited, if it is `finished`. The agent only keeps it, for a cluster that has
+    /// lost its log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub final_exit: Option<Exit>,
     /// Whether a user has paused the task. The pause doesn't survive a container restart: it
     /// applies only at the restart count in `restarts`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -214,7 +214,7 @@ pub enum TaskPhase {
 }
 
 /// How a container exited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Exit {
     /// The exit code, or 128 + the signal's number.
     pub code: i32,

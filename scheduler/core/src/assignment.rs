@@ -177,6 +177,7 @@ fn task_assignment(
         restore: task.restore.clone(),
         volumes: state.carried_volumes(&task.id).map(volume_assignment).collect(),
         finished: state.has_exited(task),
+        final_exit: task.observed.last_exit.filter(|_| state.has_exited(task)),
         paused: task.paused,
         network,
     })

@@ -43,6 +43,7 @@ fn task(epoch: u64, desired: DesiredState) -> TaskAssignment {
         restore: None,
         volumes: Vec::new(),
         finished: false,
+        final_exit: None,
         floating_ip: None,
         paused: false,
         network: Default::default(),

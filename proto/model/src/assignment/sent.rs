@@ -112,6 +112,7 @@ impl From<&TaskAssignment> for SentTask {
             restore,
             volumes,
             finished,
+            final_exit,
             paused,
             network,
             floating_ip,
@@ -121,7 +122,7 @@ impl From<&TaskAssignment> for SentTask {
         // hashed in several tuples, because `Hash` exists only for tuples of up to 12 items.
         let mut hasher = SipHasher::new();
         (task, epoch, revision, desired, restarts, restore, finished, paused).hash(&mut hasher);
-        (image, secondary_images, volumes, devices).hash(&mut hasher);
+        (image, secondary_images, volumes, devices, final_exit).hash(&mut hasher);
         (ip, floating_ip, network, on_node_loss, lease_ms).hash(&mut hasher);
 
         SentTask { template: template.clone(), digest: hasher.finish128().as_bytes() }

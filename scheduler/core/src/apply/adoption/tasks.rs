@@ -403,5 +403,7 @@ fn assumed_status(assigned: &TaskAssignment, same: Option<&Task>, now_ms: u64) -
         Some(task) if task.observed.phase == phase => task.observed.clone(),
         _ => TaskStatus { phase, last_transition_ms: now_ms, ..TaskStatus::pending(now_ms, "") },
     };
-    TaskStatus { restarts: assigned.restarts, ..status }
+    // No report is accepted for a task that has exited, so only the assignment can say how.
+    let last_exit = assigned.final_exit.or(status.last_exit);
+    TaskStatus { restarts: assigned.restarts, last_exit, ..status }
 }

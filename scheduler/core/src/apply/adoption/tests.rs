@@ -9,6 +9,7 @@ use dray_model::assignment::{
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::{CheckpointName, Epoch};
 use dray_model::secret::{PutMode, SealedValue, SecretId, SecretKind};
+use dray_model::task::Exit;
 use dray_model::volume::StoredVolume;
 use dray_model::{ClusterId, DesiredState, NodeName, TaskId, TaskPhase};
 use serde_json::{Value, json};
@@ -204,6 +205,24 @@ fn adopted_stop_takes_the_task_out_of_service() {
 
     let task = backup.task(&id).unwrap();
     assert_eq!((task.desired, task.stop_index), (DesiredState::Stop, backup.applied()));
+}
+
+#[test]
+fn finished_task_keeps_its_exit_code() {
+    let mut live = start();
+    apply(&mut live, "web", 1, json!({}));
+    let mut backup = live.clone();
+    let id: TaskId = "web-0".parse().unwrap();
+    let exit = Exit { code: 3, signal: 0, oom_killed: false, node_oom: false, at_ms: 1 };
+    live.edit_task(&id, |task| {
+        task.observed.phase = TaskPhase::Exited;
+        task.observed.last_exit = Some(exit);
+    });
+    submit(&mut live, Op::TakeSnapshot);
+
+    resume(&mut backup, reports(&live)).unwrap();
+
+    assert_eq!(backup.task(&id).unwrap().observed.last_exit, Some(exit));
 }
 
 #[test]
