@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use dray_api::manifest::Definition;
 use dray_api::wait::DELETED;
 use dray_client::{Client, request_id};
-use dray_model::ingress::{NAMESPACE, WORKLOAD};
+use dray_model::ingress::{NAMESPACE, OPTIONS_ACCEPTED, WORKLOAD};
 use dray_model::namespace::{moved, short};
 use dray_proto::v1::apply_response::Message;
 use dray_proto::v1::apply_result::Result as Applied;
@@ -149,6 +149,12 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
 
     if args.wait.is_enabled() {
         wait_until_ready(client, vec![WaitGoal::after_apply(&workload)], out).await?;
+
+        let accepted = async |_: &mut Printer| {
+            Ok(client.wait::<wire::Workload>(WORKLOAD, OPTIONS_ACCEPTED).await?)
+        };
+        with_timeout(client, "waiting for the ingress to validate its options", out, accepted)
+            .await?;
     }
 
     let task = client.find::<wire::Task>(&ingress_task_name()).await?;

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::namespace;
 use crate::secret::{SecretId, SecretKind};
 
-/// The namespace of the ingress's objects. Its status has a [`HostStatus`] for each host.
+/// The namespace of the ingress's objects. Its status has a [`HostStatus`] for each host, and one
+/// for the global options.
 pub const NAMESPACE: &str = "dray-system";
 /// The workload that runs Caddy.
 pub const WORKLOAD: &str = "ingress.dray-system";
@@ -20,6 +21,8 @@ pub const CADDYFILE_KEY: &str = "Caddyfile";
 /// The config whose key [`OPTIONS_KEY`] has the operator's global options for Caddy.
 pub const OPTIONS_CONFIG: &str = "ingress-options.dray-system";
 pub const OPTIONS_KEY: &str = "options";
+/// The condition of [`WORKLOAD`] that says whether Caddy accepts the current global options.
+pub const OPTIONS_ACCEPTED: &str = "OptionsAccepted";
 /// The port on which Caddy answers health checks, and says which configuration it has loaded.
 pub const STATUS_PORT: u16 = 2020;
 /// How long Caddy uses one answer to its DNS query for a workload's ready tasks. A stopping task
@@ -80,7 +83,7 @@ pub enum TlsMode {
     None,
 }
 
-/// What the leader has found out about a host.
+/// What the leader has found out about a host, or about the global options.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostStatus {
     /// A digest of the routes and secrets that Caddy has loaded, or that `error` is about.

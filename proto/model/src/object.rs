@@ -41,7 +41,7 @@ pub enum StatusEntry {
     BackupRun(BackupRun),
     /// Keyed by the token's ID.
     Token(Token),
-    /// Keyed by host, in the ingress's namespace.
+    /// Keyed by host, in the ingress's namespace. One more is for the ingress's global options.
     Host(HostStatus),
 }
 

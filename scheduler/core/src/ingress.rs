@@ -5,8 +5,8 @@ pub mod caddyfile;
 use std::cmp::Reverse;
 
 use dray_model::condition::Condition;
-use dray_model::ingress::{self, HostStatus, IngressRoute, TlsMode};
-use dray_model::secret::SecretId;
+use dray_model::ingress::{self, HostStatus, IngressRoute, OPTIONS_ACCEPTED, TlsMode};
+use dray_model::secret::{SecretId, SecretKind};
 use dray_model::spec::WorkloadSpec;
 use dray_model::{Task, Workload};
 
@@ -190,6 +190,48 @@ pub fn task(state: &State) -> Option<&Task> {
     state.tasks_of(&workload(state)?.name).find(|task| state.is_task_ready(task))
 }
 
+/// The config with the operator's global options.
+pub fn options_id() -> SecretId {
+    SecretId { kind: SecretKind::Config, name: ingress::OPTIONS_CONFIG.into() }
+}
+
+/// A digest of what Caddy's verdict on the global options depends on: their config, and the running
+/// Caddy, since the next one may be another version.
+pub fn options_digest(state: &State) -> u64 {
+    let caddy = task(state).map(|task| (task.epoch, task.observed.restarts));
+    let values = state.secret(&options_id()).map(|config| &config.values);
+    let fingerprints: Vec<u64> =
+        values.into_iter().flatten().map(|(_, value)| value.fingerprint).collect();
+    digest_of(&(caddy, fingerprints))
+}
+
+/// What the leader has recorded about the global options.
+pub fn options_status(state: &State) -> Option<&HostStatus> {
+    state.namespace(ingress::NAMESPACE)?.status.get(caddyfile::OPTIONS)?.as_host()
+}
+
+/// Whether Caddy accepts the current global options. Its error may quote a key, so this is a
+/// condition of the ingress's own workload, which other namespaces don't see.
+pub(crate) fn options_condition(state: &State) -> Condition {
+    judge_options(options_status(state), options_digest(state))
+}
+
+fn judge_options(status: Option<&HostStatus>, digest: u64) -> Condition {
+    let Some(status) = status.filter(|status| status.inputs == digest) else {
+        let message = "waiting for the ingress to validate its options";
+        return Condition::unmet(OPTIONS_ACCEPTED, "Pending", message);
+    };
+    let Some(error) = &status.error else {
+        return Condition::met(OPTIONS_ACCEPTED, "Accepted", "");
+    };
+
+    let message = format!(
+        "the ingress has refused its options, and keeps the previous ones: {error}; run \
+         `clusterctl ingress enable` with valid options, or with `--option ''` for none"
+    );
+    Condition::failed(OPTIONS_ACCEPTED, "Invalid", message)
+}
+
 /// Returns a warning if a workload has routes that nothing serves, or that probably lead to a
 /// closed port.
 pub(crate) fn warning(state: &State, spec: &WorkloadSpec) -> Option<String> {
@@ -253,6 +295,20 @@ mod tests {
     fn route_to_an_undeclared_port_gets_a_warning() {
         assert_eq!(port_warning(&routed_to(80)), None);
         assert!(port_warning(&routed_to(8080)).unwrap().ends_with("did you mean 80?"));
+    }
+
+    #[test]
+    fn only_a_verdict_on_the_current_options_counts() {
+        let accepted = HostStatus { inputs: 1, ..HostStatus::default() };
+        let refused = HostStatus { error: Some("bogus".into()), ..accepted.clone() };
+
+        assert!(judge_options(Some(&accepted), 1).status);
+        let condition = judge_options(Some(&refused), 1);
+        assert!(condition.failed && condition.message.contains("bogus"));
+
+        for outdated in [None, Some(&accepted), Some(&refused)] {
+            assert_eq!(judge_options(outdated, 2).reason, "Pending");
+        }
     }
 
     /// Returns a cluster with one workload, which has the host `shop.test`.

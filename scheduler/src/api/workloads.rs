@@ -192,6 +192,11 @@ impl Kind for wire::Workload {
     /// Until a workload is ready, its conditions depend on the time and on why its tasks are
     /// pending.
     fn is_volatile(state: &State, workload: &Arc<Workload>, since_ms: u64) -> bool {
+        // The condition `OptionsAccepted` depends on other objects than the workload and its tasks.
+        if workload.name.as_str() == dray_model::ingress::WORKLOAD {
+            return true;
+        }
+
         conditions::of_workload(state, workload, since_ms)
             .iter()
             .any(|one| one.kind == READY && !one.status)

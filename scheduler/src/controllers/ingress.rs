@@ -22,12 +22,12 @@ use dray_model::event::EventLevel;
 use dray_model::ingress::{
     self, CADDYFILE_KEY, Certificate, HostStatus, ROUTES_DIR, TlsMode, covers,
 };
-use dray_model::object::StatusEntry;
+use dray_model::object::{StatusEntry, StoredObject};
 use dray_model::secret::{PutMode, SecretEntries, SecretId, SecretKind};
 use dray_scheduler_core::command::{SecretWrite, StatusUpdate};
 use dray_scheduler_core::hash::digest_of;
 use dray_scheduler_core::ingress::caddyfile::{self, Caddyfile};
-use dray_scheduler_core::ingress::{Site, TLS_KEYS};
+use dray_scheduler_core::ingress::{Site, TLS_KEYS, options_digest, options_id, options_status};
 use dray_scheduler_core::{Op, State};
 use routes::{Pem, Routes};
 use tokio::time::{Instant, sleep};
@@ -40,10 +40,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The longest time between two looks at the certificates. Balances how soon a renewal or a failure
 /// shows against the calls to the ingress's nodes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Every namespace sees this, and Caddy's own message may quote a key.
-const INVALID_OPTIONS: &str =
-    "the ingress's options are invalid; see `clusterctl get events -n dray-system`";
 
 /// What configuring the ingress needs.
 #[derive(Debug, Clone)]
@@ -170,16 +166,41 @@ impl IngressController {
             self.store_routes(state, routes).await?;
         }
 
+        if validator.caddy.is_some() {
+            self.record_options_status(state, errors.get(caddyfile::OPTIONS)).await?;
+        }
+
+        // Without a Caddy to validate the changes, the attempt must be repeated later. So must one
+        // with refused options, which may name a file that the agent hasn't written yet.
+        attempt.is_up_to_date =
+            validator.caddy.is_some() && !errors.contains_key(caddyfile::OPTIONS);
         attempt.errors = errors;
-        // Without a Caddy to validate the changes, the attempt must be repeated later.
-        attempt.is_up_to_date = validator.caddy.is_some();
         Ok(())
+    }
+
+    /// Records Caddy's verdict on the global options in `state`. `error` is why it refuses them.
+    async fn record_options_status(&self, state: &State, error: Option<&String>) -> Result<()> {
+        let Some(ingress_namespace) = state.namespace(ingress::NAMESPACE) else { return Ok(()) };
+        let status = HostStatus {
+            inputs: options_digest(state),
+            error: error.cloned(),
+            ..HostStatus::default()
+        };
+        if options_status(state) == Some(&status) {
+            return Ok(());
+        }
+
+        let entries = [(caddyfile::OPTIONS.to_owned(), Some(StatusEntry::Host(status)))].into();
+        let warning = error.map(|error| format!("the ingress's options: {error}"));
+        self.store_status(ingress_namespace, entries, warning).await
     }
 
     /// Renders the global options, and then each host's section. Returns each with its name.
     fn render_sections(&self, state: &State) -> Result<Vec<(String, Result<Section>)>> {
-        let user_options =
-            self.open_secret(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
+        let user_options = self
+            .open_secret(state, &options_id())?
+            .remove(ingress::OPTIONS_KEY)
+            .unwrap_or_default();
         let text = caddyfile::options(&String::from_utf8_lossy(&user_options));
 
         let mut sections = vec![(caddyfile::OPTIONS.to_owned(), Ok(Section { text, pem: None }))];
@@ -248,6 +269,7 @@ impl IngressController {
         // `None` removes the status of a host that no longer exists.
         let mut status_changes: BTreeMap<_, _> =
             ingress_namespace.status.keys().map(|host| (host.clone(), None)).collect();
+        status_changes.remove(caddyfile::OPTIONS);
         for site in &sites {
             status_changes.remove(site.host);
         }
@@ -258,7 +280,7 @@ impl IngressController {
             let certificate = served_certificates.remove(site.host);
             let new = HostStatus {
                 inputs: site.inputs_digest(),
-                error: section_error(site, errors),
+                error: errors.get(&site.section()).cloned(),
                 certificate_error: certificate_error(site, &old, certificate.as_ref(), &orders),
                 certificate,
             };
@@ -270,7 +292,7 @@ impl IngressController {
             }
 
             // An update has only one event, so the last host with a new problem wins.
-            if let Some(message) = new_problem(site, &old, &new, errors) {
+            if let Some(message) = new_problem(site, &old, &new) {
                 warning = Some(message);
             }
             status_changes.insert(site.host.into(), Some(StatusEntry::Host(new)));
@@ -280,11 +302,21 @@ impl IngressController {
             return Ok(());
         }
 
+        self.store_status(ingress_namespace, status_changes, warning).await
+    }
+
+    /// Changes entries of the status of the ingress's namespace, with an event for the `warning`.
+    async fn store_status(
+        &self,
+        ingress_namespace: &StoredObject,
+        entries: BTreeMap<String, Option<StatusEntry>>,
+        warning: Option<String>,
+    ) -> Result<()> {
         let event = warning.map(|message| (EventLevel::Warning, "IngressFailed".into(), message));
         let update = StatusUpdate {
             key: ingress_namespace.definition.key(),
             created_ms: ingress_namespace.created_ms,
-            entries: status_changes,
+            entries,
             event,
         };
         Ok(self.cluster.propose_as_leader(Op::RecordStatus(update.into())).await.map(drop)?)
@@ -363,7 +395,10 @@ impl Validator {
             None => self.ask_caddy(name, section).await?,
         };
 
-        if let Verdict::Refused(reason) = &verdict {
+        // The options may name a file of their config, which can change while their text doesn't.
+        if let Verdict::Refused(reason) = &verdict
+            && name != caddyfile::OPTIONS
+        {
             self.refusals.insert(digest, reason.clone());
         }
         Some(verdict)
@@ -384,15 +419,6 @@ impl Validator {
             self.caddy = None;
         }
         verdict.ok()
-    }
-}
-
-/// Returns why a host's section was refused, or else that the global options were.
-fn section_error(site: &Site<'_>, errors: &Errors) -> Option<String> {
-    match errors.get(&site.section()) {
-        Some(error) => Some(error.clone()),
-        None if errors.contains_key(caddyfile::OPTIONS) => Some(INVALID_OPTIONS.into()),
-        None => None,
     }
 }
 
@@ -419,21 +445,13 @@ fn certificate_error(
 }
 
 /// Describes a host's problem for an event, if the host had none before.
-fn new_problem(
-    site: &Site<'_>,
-    old: &HostStatus,
-    new: &HostStatus,
-    errors: &Errors,
-) -> Option<String> {
+fn new_problem(site: &Site<'_>, old: &HostStatus, new: &HostStatus) -> Option<String> {
     if old.error.is_some() || old.certificate_error.is_some() {
         return None;
     }
 
     let problem = new.error.as_ref().or(new.certificate_error.as_ref())?;
-    Some(match errors.get(caddyfile::OPTIONS) {
-        Some(cause) => format!("the ingress's options: {cause}"),
-        None => format!("{}: {problem}", site.host),
-    })
+    Some(format!("{}: {problem}", site.host))
 }
 
 /// A digest of what the configuration and the status depend on. `None` if there is nothing to do.
@@ -442,12 +460,9 @@ fn digest_of_inputs(state: &State) -> Option<u64> {
         return None;
     }
 
-    let task =
-        dray_scheduler_core::ingress::task(state).map(|task| (task.epoch, task.observed.restarts));
-    let values = [config_id(), routes_id()]
-        .map(|id| state.secret(&id).into_iter().flat_map(|secret| secret.values.values()));
+    let values = state.secret(&routes_id()).map(|secret| &secret.values);
     let fingerprints: Vec<u64> =
-        values.into_iter().flatten().map(|value| value.fingerprint).collect();
+        values.into_iter().flatten().map(|(_, value)| value.fingerprint).collect();
 
     // A namespace's domains decide which certificates its hosts may present.
     let mut hosts = Vec::new();
@@ -456,13 +471,9 @@ fn digest_of_inputs(state: &State) -> Option<u64> {
         hosts.push((site.inputs_digest(), domains));
     }
 
-    Some(digest_of(&(task, fingerprints, hosts)))
+    Some(digest_of(&(options_digest(state), fingerprints, hosts)))
 }
 
 fn routes_id() -> SecretId {
     SecretId { kind: SecretKind::Secret, name: ingress::ROUTES_SECRET.into() }
-}
-
-fn config_id() -> SecretId {
-    SecretId { kind: SecretKind::Config, name: ingress::OPTIONS_CONFIG.into() }
 }

@@ -24,13 +24,18 @@ const ROLLED_BACK: &str = "RolledBack";
 const MIN_READY_LIMIT: Duration = Duration::from_secs(5);
 
 /// Returns a workload's conditions: `Ready`, `Progressing` and `RolledBack`. `Ready` can change
-/// just because time passes, without a write to the state.
+/// just because time passes, without a write to the state. The ingress's workload also has
+/// `OptionsAccepted`.
 pub fn of_workload(state: &State, workload: &Workload, now_ms: u64) -> Vec<Condition> {
     let tasks: Vec<&Task> = state.desired_tasks_of(workload).collect();
     let (ready_tasks, unready_tasks) = tasks.iter().partition(|task| task::is_ready(state, task));
 
     let view = WorkloadView { state, workload, tasks, ready_tasks, unready_tasks, now_ms };
-    vec![view.ready(), progressing(workload), rolled_back(workload)]
+    let mut conditions = vec![view.ready(), progressing(workload), rolled_back(workload)];
+    if workload.name.as_str() == dray_model::ingress::WORKLOAD {
+        conditions.push(crate::ingress::options_condition(state));
+    }
+    conditions
 }
 
 /// A workload and its tasks at one point in time.

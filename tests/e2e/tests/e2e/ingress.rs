@@ -239,6 +239,26 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn refused_option_fails_its_command_and_no_route() -> Result<()> {
+    with_cluster("ingress-option", TWO_NODES, |cluster| {
+        cluster.enable_ingress(&[])?;
+        let bogus = ["ingress", "enable", "--option", "bogus 1", "--timeout", "90s"];
+        let refusal = cluster.ctl_refused(&bogus, b"")?;
+        ensure!(refusal.contains("unrecognized global option: bogus"), "{refusal}");
+
+        cluster.apply(&manifest(
+            "shop",
+            1,
+            &json!([{ "host": "shop.localhost", "port": 8000 }]),
+        ))?;
+        cluster.wait_for_host("shop.localhost")?;
+
+        cluster.ctl(&["ingress", "enable", "--option", "", "--timeout", "90s"])?;
+        Ok(())
+    })
+}
+
 /// The application exits at once on SIGTERM, so a request that reaches it after the signal fails.
 #[test]
 fn rolling_updates_fail_no_request() -> Result<()> {
