@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail};
 use dray_api::manifest::Definition;
 use dray_api::wait::DELETED;
-use dray_client::{Client, request_id};
+use dray_client::{CallError, Client, request_id};
 use dray_model::ingress::{NAMESPACE, OPTIONS_ACCEPTED, WORKLOAD};
 use dray_model::namespace::{moved, short};
 use dray_proto::v1::apply_response::Message;
@@ -14,6 +14,7 @@ use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::ingress_service_client::IngressServiceClient;
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use dray_proto::v1::{self as wire, exec_request, exec_response};
+use tonic::Code;
 
 use crate::apply::request::{self, Responses};
 use crate::output::{Printer, message_yaml};
@@ -230,9 +231,8 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     };
     let first = wire::ExecRequest { message: Some(exec_request::Message::Start(start)) };
     let call = async |channel, requests| container_client(channel).exec(requests).await;
-    let (_requests, mut responses) = open_streams(client, first, call).await.context(
-        "failed to reach the ingress; try again, or see `clusterctl ingress enable` if it is off",
-    )?;
+    let (_requests, mut responses) =
+        open_streams(client, first, call).await.map_err(explain_ca_failure)?;
 
     loop {
         let response = next(&mut responses).await?;
@@ -251,6 +251,41 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     }
 }
 
+/// Adds advice to the error of a command that couldn't be started in the ingress's container.
+fn explain_ca_failure(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref().and_then(CallError::code) {
+        Some(Code::PermissionDenied) => {
+            error.context(format!("reading the ingress's CA needs the role `operator:{NAMESPACE}`"))
+        }
+        // These are about the schedulers or the login, and have their own advice.
+        Some(Code::Unauthenticated) | None => error,
+        Some(_) => error.context(
+            "failed to reach the ingress; try again, or see `clusterctl ingress enable` if it is \
+             off",
+        ),
+    }
+}
+
 fn ingress_task_name() -> String {
     moved(&format!("{}-0", short(WORKLOAD)), NAMESPACE)
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::*;
+
+    #[test]
+    fn denial_of_the_ca_names_the_role() {
+        for (code, expected) in [
+            (Code::PermissionDenied, "needs the role `operator:dray-system`"),
+            (Code::Unauthenticated, "ask an admin for a token"),
+            (Code::NotFound, "failed to reach the ingress"),
+        ] {
+            let error = CallError::from(Status::new(code, "refused"));
+            let message = explain_ca_failure(error.into()).to_string();
+            assert!(message.contains(expected), "{message}");
+        }
+    }
 }
