@@ -1,5 +1,7 @@
 //! Entry point of `dray-scheduler --config FILE`. The `config` module describes the file.
 
+mod sys;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -10,11 +12,6 @@ use dray_scheduler::cluster::membership::Removed;
 use dray_scheduler::config::Config;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::runtime::{Builder, Runtime};
-
-/// glibc's allocator keeps what large requests have freed, in each of its arenas, and takes an
-/// eighth of a write's time.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The replicated scheduler of a Dray cluster.
 #[derive(Parser)]
@@ -36,6 +33,8 @@ const RAFT_THREADS: usize = 2;
 const REMOVED_EXIT_CODE: u8 = 3;
 
 fn main() -> anyhow::Result<ExitCode> {
+    sys::purge_without_delay();
+
     let args = Args::parse();
     dray_telemetry::install("info,raft=warn");
     dray_pki::tls::install_crypto();
