@@ -177,7 +177,7 @@ fn task_assignment(
         restore: task.restore.clone(),
         volumes: state.carried_volumes(&task.id).map(volume_assignment).collect(),
         finished: state.has_exited(task),
-        final_exit: task.observed.last_exit.filter(|_| state.has_exited(task)),
+        final_exit: if state.has_exited(task) { task.observed.last_exit } else { None },
         paused: task.paused,
         network,
     })
