@@ -183,22 +183,39 @@ impl Memfds {
 }
 
 /// Returns the size of the large unnamed files that pre-copy would leave to CRIU, although the
-/// target could recreate them: executables, and those beyond [`MEMFDS_MAX`].
+/// target could recreate them: executables, those with a write lease, and those beyond
+/// [`MEMFDS_MAX`].
 #[must_use]
 pub fn skipped_memfd_bytes(pids: &[i32], mounts: MountPoints) -> u64 {
-    let mut memfds = Memfds { mounts, ..Memfds::default() };
-    memfds.discover(pids);
+    let memfds = Memfds { mounts, ..Memfds::default() };
 
     let mut skipped_bytes = 0;
-    for (file_id, FoundFile { data_bytes, path }) in memfds.find_large_or_known(pids) {
+    let mut eligible_sizes = Vec::new();
+    for FoundFile { data_bytes, path } in memfds.find_large_or_known(pids).into_values() {
         let Some(pinned) = PinnedFile::at(&path) else { continue };
-        let can_recreate = origin(&pinned.metadata, &pinned.path, &memfds.mounts).is_some();
-        if can_recreate && !memfds.is_known(file_id) {
+        if origin(&pinned.metadata, &pinned.path, &memfds.mounts).is_none() {
+            continue;
+        }
+
+        if Memfd::at(path, &memfds.mounts).is_none() {
             skipped_bytes += data_bytes;
+        } else {
+            eligible_sizes.push(data_bytes);
         }
     }
 
-    skipped_bytes
+    // Pre-copy prefers the largest.
+    eligible_sizes.sort_unstable();
+    skipped_bytes + eligible_sizes.iter().rev().skip(MEMFDS_MAX).sum::<u64>()
+}
+
+/// Whether a path in `/proc` is a descriptor that holds a write lease.
+fn has_write_lease(path: &Path) -> bool {
+    let path = path.to_string_lossy();
+    let Some((process, fd)) = path.split_once("/fd/") else { return false };
+
+    let info = bounded::read_to_string(format!("{process}/fdinfo/{fd}")).unwrap_or_default();
+    info.lines().any(|line| line.contains(" LEASE ") && line.contains(" WRITE "))
 }
 
 /// Returns the paths in `/proc` of a process's descriptors and mappings that may have no name.
@@ -289,8 +306,13 @@ fn huge_pool_bytes() -> u64 {
 
 impl Memfd {
     /// Returns `None` for a binary or a script: a restore reopens the memfd, after which it
-    /// couldn't be executed.
+    /// couldn't be executed. Also for a file with a write lease, because opening it would send its
+    /// holder `SIGIO`.
     fn at(path: PathBuf, mounts: &MountPoints) -> Option<Memfd> {
+        if has_write_lease(&path) {
+            return None;
+        }
+
         let pinned = PinnedFile::at(&path)?;
         let origin = origin(&pinned.metadata, &pinned.path, mounts)?;
 
@@ -363,6 +385,28 @@ mod tests {
 
         assert_eq!(skipped_bytes(b"data"), 0);
         assert_eq!(skipped_bytes(b"\x7fELF"), PRECOPIED_FILE_BYTES_MIN);
+    }
+
+    #[test]
+    fn counting_skipped_bytes_breaks_no_lease() {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&vec![1; PRECOPIED_FILE_BYTES_MIN.try_into().unwrap()], 0).unwrap();
+
+        // The holder closes its output once it has the lease: 1024 is `F_SETLEASE`, 1 `F_WRLCK`.
+        let script = "fcntl(STDIN, 1024, 1) or die $!; close STDOUT; sleep 600";
+        let mut perl = std::process::Command::new("perl");
+        perl.args(["-e", script]).stdin(file).stdout(std::process::Stdio::piped());
+        let mut holder = perl.spawn().unwrap();
+        io::read_to_string(holder.stdout.take().unwrap()).unwrap();
+
+        let pid = holder.id().cast_signed();
+        let bytes = skipped_memfd_bytes(&[pid], MountPoints::from([(PathBuf::from("/"), true)]));
+        let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/0")).unwrap_or_default();
+        holder.kill().unwrap();
+        holder.wait().unwrap();
+
+        assert!(info.contains("ACTIVE"), "{info}");
+        assert!(bytes >= PRECOPIED_FILE_BYTES_MIN);
     }
 
     /// A reference would keep a closed memfd in the task's memory, and a mapping would fill holes
