@@ -40,6 +40,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The longest time between two looks at the certificates. Balances how soon a renewal or a failure
 /// shows against the calls to the ingress's nodes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// How long Caddy must refuse the options before that is recorded. They may name a file of their
+/// config that the agent has yet to write, which normally takes a fraction of a second.
+const OPTIONS_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// What configuring the ingress needs.
 #[derive(Debug, Clone)]
@@ -69,6 +72,21 @@ struct ConfigureAttempt {
     errors: Errors,
     /// Saves Caddy from validating the same invalid texts again.
     refusals: Refusals,
+    /// The digest of the options that Caddy has refused last, and when it first did.
+    refused_options: Option<(u64, Instant)>,
+}
+
+impl ConfigureAttempt {
+    /// Notes that Caddy refuses the options with this digest. Returns whether it has done so for
+    /// [`OPTIONS_GRACE_PERIOD`].
+    fn confirm_refusal(&mut self, digest: u64, now: Instant) -> bool {
+        let since = match self.refused_options {
+            Some((refused, since)) if refused == digest => since,
+            _ => now,
+        };
+        self.refused_options = Some((digest, since));
+        now.duration_since(since) >= OPTIONS_GRACE_PERIOD
+    }
 }
 
 impl IngressController {
@@ -167,7 +185,10 @@ impl IngressController {
         }
 
         if validator.caddy.is_some() {
-            self.record_options_status(state, errors.get(caddyfile::OPTIONS)).await?;
+            let error = errors.get(caddyfile::OPTIONS);
+            if error.is_none() || attempt.confirm_refusal(options_digest(state), Instant::now()) {
+                self.record_options_status(state, error).await?;
+            }
         }
 
         // Without a Caddy to validate the changes, the attempt must be repeated later. So must one
@@ -476,4 +497,20 @@ fn digest_of_inputs(state: &State) -> Option<u64> {
 
 fn routes_id() -> SecretId {
     SecretId { kind: SecretKind::Secret, name: ingress::ROUTES_SECRET.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_of_options_counts_only_once_it_has_lasted() {
+        let mut attempt = ConfigureAttempt::default();
+        let start = Instant::now();
+        let later = start + OPTIONS_GRACE_PERIOD;
+
+        assert!(!attempt.confirm_refusal(1, start));
+        assert!(attempt.confirm_refusal(1, later));
+        assert!(!attempt.confirm_refusal(2, later), "the options have changed");
+    }
 }
