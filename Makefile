@@ -39,7 +39,7 @@ TRACES ?= ../shared/traces
 RELEASED_PROTOS := tests/formats/protos
 
 # The commit from whose binaries `make test-upgrade` starts: the last release, or its candidate.
-UPGRADE_FROM ?= d7103d14c9195ba99674f3ea9c3b31ff92357c3f
+UPGRADE_FROM ?= d276179724c90d13531547a0b023d8cefd32b16c
 
 BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e -p dray-load
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
