@@ -95,6 +95,7 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
     with_cluster("maintenance", TWO_NODES, |cluster| {
         cluster.import("python")?;
         cluster.apply(&workload("stuck", 0, "migration: {mode: never}"))?;
+        cluster.wait_running("stuck-0")?;
         let refusal = cluster.ctl_output(&["cluster", "reboot"], b"")?;
         let plan = String::from_utf8_lossy(&refusal.stdout);
         ensure!(!refusal.status.success() && plan.contains("stuck-0 can't leave"), "{refusal:?}");
