@@ -207,12 +207,13 @@ fn health(layout: &Layout, member: Member, responses: &SchedulerResponses) -> He
     if member.role == Role::Scheduler && responses.status.values().any(is_removed) {
         return Health::Removed;
     }
-    if Process::of(layout, member).is_none() {
-        return Health::Dead;
-    }
+    let Some(process) = Process::of(layout, member) else { return Health::Dead };
 
     match member.role {
         Role::Scheduler => scheduler_health(member.number, responses),
+        // A node stays ready for some seconds after its agent has exited, so the schedulers'
+        // answer may be about the previous agent.
+        Role::Node if !process.is_listening(member.listen().port()) => Health::NotReady,
         Role::Node | Role::Client if responses.nodes.contains(&member.to_string()) => Health::Ready,
         Role::Node | Role::Client => Health::NotReady,
     }

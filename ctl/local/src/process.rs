@@ -21,6 +21,7 @@ use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_s
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::Mode;
 use nix::unistd::Pid;
+use procfs::net::TcpState;
 use serde::{Deserialize, Serialize};
 
 use super::files::replace;
@@ -63,6 +64,15 @@ impl Process {
     /// Whether the process is still running.
     pub(crate) fn is_alive(self) -> bool {
         Self::find(self.pid) == Some(self)
+    }
+
+    /// Whether a TCP socket listens on an IPv4 `port` in the process's network namespace.
+    pub(crate) fn is_listening(self, port: u16) -> bool {
+        let sockets = procfs::process::Process::new(self.pid).and_then(|process| process.tcp());
+        sockets
+            .unwrap_or_default()
+            .iter()
+            .any(|socket| socket.state == TcpState::Listen && socket.local_address.port() == port)
     }
 
     /// Sends a signal to the process. Returns `false` if it had already exited.
@@ -281,5 +291,16 @@ mod tests {
         fs::write(&record, "{").unwrap();
 
         assert_eq!(Process::load(&record), None);
+    }
+
+    #[test]
+    fn connected_socket_does_not_count_as_listening() {
+        let own = Process::find(std::process::id().cast_signed()).unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let client = std::net::TcpStream::connect(address).unwrap();
+
+        assert!(own.is_listening(address.port()));
+        assert!(!own.is_listening(client.local_addr().unwrap().port()));
     }
 }
