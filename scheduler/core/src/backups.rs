@@ -375,8 +375,8 @@ mod tests {
     use dray_model::secret::{PutMode, SecretKind};
 
     use super::*;
-    use crate::command::{ImportedImage, ImportedVolume, SecretWrite};
-    use crate::testing::{cluster, join, run, workload_spec};
+    use crate::command::{ImportedVolume, SecretWrite};
+    use crate::testing::{cluster, join, place_task, run, workload_spec};
     use crate::{Change, Refusal};
 
     const MINUTE: u64 = 60_000;
@@ -570,23 +570,7 @@ mod tests {
         run(&mut state, request).unwrap();
         let started = check_run(&state, "Pending", 1).remove(0);
 
-        let node: NodeName = "node-1".parse().unwrap();
-        let image = ImportedImage {
-            node: node.clone(),
-            reference: "web:1".into(),
-            digest: "sha256:a".into(),
-            size_bytes: 1,
-            charge: None,
-        };
-        let name = started.task.workload.clone();
-        for op in [
-            Op::ImportImage(image),
-            Op::ApplyWorkload { name, labels: Labels::new(), spec: workload_spec().into() },
-            Op::CreateTask { workload: started.task.workload.clone(), slot: 0 },
-            Op::Place { task: started.task.clone(), node },
-        ] {
-            run(&mut state, op).unwrap();
-        }
+        place_task(&mut state, &started.task.to_string(), workload_spec());
         check_run(&state, "Pending", 0);
 
         // A start that hangs doesn't keep the volumes from being backed up, or hide a failure.

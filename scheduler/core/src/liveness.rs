@@ -571,7 +571,7 @@ mod tests {
             let Fixture { mut state, mut tracker } = Fixture::new(1, 0);
             let lease = Some(Duration::from_millis(lease_ms));
             let spec = WorkloadSpec { lease, ..testing::workload_spec() };
-            let (id, node) = testing::place_task(&mut state, spec);
+            let (id, node) = testing::place_task(&mut state, "web-0", spec);
             let session = state.session(&node).unwrap();
             testing::run(&mut state, Op::MarkNodeLost { node, session }).unwrap();
 

@@ -72,23 +72,28 @@ pub(crate) fn workload_spec() -> WorkloadSpec {
     serde_json::from_value::<WorkloadSpec>(spec).unwrap().with_defaults()
 }
 
-/// Applies the workload `web`, whose image must be `web:1`, and places its first task on `node-1`.
-pub(crate) fn place_task(state: &mut State, spec: WorkloadSpec) -> (TaskId, NodeName) {
-    let id: TaskId = "web-0".parse().unwrap();
-    let node: NodeName = "node-1".parse().unwrap();
+/// Imports the image of [`workload_spec`] on `node-1`.
+pub(crate) fn import_image(state: &mut State) {
     let image = ImportedImage {
-        node: node.clone(),
+        node: "node-1".parse().unwrap(),
         reference: "web:1".into(),
         digest: "sha256:a".into(),
         size_bytes: 1,
         charge: None,
     };
+    run(state, Op::ImportImage(image)).unwrap();
+}
+
+/// Applies a task's workload, whose image must be `web:1`, and places the task on `node-1`.
+pub(crate) fn place_task(state: &mut State, task: &str, spec: WorkloadSpec) -> (TaskId, NodeName) {
+    let id: TaskId = task.parse().unwrap();
+    let node: NodeName = "node-1".parse().unwrap();
+    import_image(state);
 
     let name = id.workload.clone();
     for op in [
-        Op::ImportImage(image),
         Op::ApplyWorkload { name, labels: Labels::new(), spec: spec.into() },
-        Op::CreateTask { workload: id.workload.clone(), slot: 0 },
+        Op::CreateTask { workload: id.workload.clone(), slot: id.slot },
         Op::Place { task: id.clone(), node: node.clone() },
     ] {
         run(state, op).unwrap();

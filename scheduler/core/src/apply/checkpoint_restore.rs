@@ -206,7 +206,7 @@ mod tests {
     fn restore_continues_the_restart_count_only_after_a_reboot() {
         let mut state = cluster(1);
         let spec = WorkloadSpec { on_node_loss: Some(NodeLossPolicy::Restore), ..workload_spec() };
-        let (id, node) = place_task(&mut state, spec);
+        let (id, node) = place_task(&mut state, "web-0", spec);
         report(&mut state, &id, TaskPhase::Running, 1);
 
         let name: CheckpointName = "mine".parse().unwrap();

@@ -193,31 +193,14 @@ mod tests {
     use dray_model::ids::TaskId;
 
     use super::*;
-    use crate::command::{ImportedImage, Op};
+    use crate::command::Op;
     use crate::place::{ClusterSnapshot, DrainMethod, plan_drain};
-    use crate::testing::{cluster, node_info, run, workload_spec};
+    use crate::testing::{cluster, node_info, place_task, run, workload_spec};
 
     /// Returns a cluster whose only task has finished, except that its sidecars are stopping.
     fn with_finishing_task() -> (State, TaskId, NodeName) {
         let mut state = cluster(2);
-        let id: TaskId = "web-0".parse().unwrap();
-        let node: NodeName = "node-1".parse().unwrap();
-        let image = ImportedImage {
-            node: node.clone(),
-            reference: "web:1".into(),
-            digest: "sha256:a".into(),
-            size_bytes: 1,
-            charge: None,
-        };
-        let name = id.workload.clone();
-        for op in [
-            Op::ImportImage(image),
-            Op::ApplyWorkload { name, labels: Default::default(), spec: workload_spec().into() },
-            Op::CreateTask { workload: id.workload.clone(), slot: 0 },
-            Op::Place { task: id.clone(), node: node.clone() },
-        ] {
-            run(&mut state, op).unwrap();
-        }
+        let (id, node) = place_task(&mut state, "web-0", workload_spec());
 
         let epoch = state.task(&id).unwrap().epoch;
         let stopping = TaskReport::new(id.clone(), epoch, TaskPhase::Stopping, 1);

@@ -483,14 +483,7 @@ mod tests {
     #[test]
     fn possible_partners_are_two_tasks_of_each_needed_workload() {
         let mut state = testing::cluster(1);
-        let image = ImportedImage {
-            node: "node-1".parse().unwrap(),
-            reference: "web:1".into(),
-            digest: "sha256:a".into(),
-            size_bytes: 1,
-            charge: None,
-        };
-        testing::run(&mut state, Op::ImportImage(image)).unwrap();
+        testing::import_image(&mut state);
 
         for (name, partner) in [("c", None), ("b", Some("c")), ("a", Some("b")), ("d", None)] {
             let name: WorkloadName = name.parse().unwrap();
