@@ -41,7 +41,9 @@ RELEASED_PROTOS := tests/formats/protos
 # The commit from whose binaries `make test-upgrade` starts: the last release, or its candidate.
 UPGRADE_FROM ?= d276179724c90d13531547a0b023d8cefd32b16c
 
-BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e -p dray-load
+# What the end-to-end tests start. Every build names the whole workspace, because cargo would select other features of the
+# dependencies for single packages, and compile them again.
+BINARIES := --workspace $(addprefix --bin ,dray-scheduler dray-node-agent clusterctl dray-hollow dray-load dray-client dray-state dray-talk)
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
@@ -112,11 +114,11 @@ test-dist: dist ## install and upgrade from the apt repository, in a throwaway r
 	$(AS_ROOT) tests/dist.sh
 
 sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for others)
-	cargo build --locked --release -p dray-sim
+	cargo build --locked --release --workspace --bin dray-sim
 	target/release/dray-sim --first $(or $(FIRST),1) --seeds $(or $(SEEDS),10000)
 
 soak: images caddy ## migrations of mixed workloads, each with a random fault (N=MIGRATIONS, FIRST=SEED, ENGINE=criu); or UNATTENDED=MINUTES of failing machines
-	cargo build --locked --release $(BINARIES)
+	cargo build --locked --release $(BINARIES) --bin dray-soak
 	$(AS_ROOT) target/release/dray-soak --engine $(or $(ENGINE),auto) --migrations $(or $(N),50) --first $(or $(FIRST),1) $(if $(UNATTENDED),--unattended $(UNATTENDED))
 
 fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS=NAMES)
@@ -146,24 +148,24 @@ test-all: SLOW := 1
 test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-dist test-vm test-stock ## everything, also what takes hours
 
 test-criu: test ## the end-to-end tests again, with CRIU for each `clusterctl migrate` that names no engine
-	DRAY_TEST_ENGINE=criu $(AS_ROOT) cargo test --locked -p dray-e2e --test e2e -- --skip pre_restore::
+	DRAY_TEST_ENGINE=criu $(AS_ROOT) cargo test --locked --workspace --test e2e -- --skip pre_restore::
 
 campaigns: images caddy console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
 	deploy/host/install-tools.sh mkfs.xfs:xfsprogs
-	CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --locked -p dray-sim --test seeds -- --ignored campaign_
+	cargo test --locked --release --workspace --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
-	$(AS_ROOT) cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
+	$(AS_ROOT) cargo test --locked --release --workspace --test e2e -- --ignored --test-threads 1 campaign_
 
 test-api: images api-tools ## the Go example, and schemathesis against the OpenAPI file
 	deploy/host/install-tools.sh go:golang-go protoc-gen-go protoc-gen-go-grpc golang-google-grpc-dev golang-github-golang-protobuf-1-5-dev
 	$(API_TOOLS)/bin/pip install --quiet 'schemathesis>=4,<5'
 	cargo build --locked $(BINARIES)
-	$(AS_ROOT) cargo test --locked -p dray-e2e --test e2e -- --ignored api::
+	$(AS_ROOT) cargo test --locked --workspace --test e2e -- --ignored api::
 
 test-upgrade: images ## upgrade a running cluster from an earlier commit (UPGRADE_FROM=COMMIT), and to a simulated next release, under clients
 	cargo build --locked $(BINARIES)
 	DRAY_EARLIER_BINARIES=$$(tests/build-commit.sh $(UPGRADE_FROM)) && export DRAY_EARLIER_BINARIES \
-		&& $(AS_ROOT) cargo test --locked -p dray-e2e --test upgrade -- --test-threads 1
+		&& $(AS_ROOT) cargo test --locked --workspace --test upgrade -- --test-threads 1
 
 test-vm: images caddy ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, cluster or reboot)
 	$(AS_ROOT) tests/vm/run.sh $(TIER)
@@ -175,7 +177,7 @@ programs: caddy ## migrate real applications under load, ten times each (docs/co
 	$(AS_ROOT) examples/images/build.sh --all
 	cargo build --locked $(BINARIES)
 	$(call from_conda,cargo-nextest)
-	$(AS_ROOT) cargo nextest run --locked -p dray-e2e --profile programs --no-fail-fast
+	$(AS_ROOT) cargo nextest run --locked --workspace --test programs --profile programs --no-fail-fast
 
 lint: console ## formatting, spelling, retired words, protos, TypeScript and clippy, with warnings denied
 	command -v typos >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet typos; } \
@@ -215,12 +217,12 @@ check-macos: ## check that clusterctl compiles for macOS; links and runs nothing
 bench: images caddy ## benchmarks against plain CRIU, podman, runc and etcd; generates docs/measured.md (FLAGS="--runs 10 --budget 15" is shorter)
 	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client perf:linux-perf
 	examples/images/build.sh openjdk gunicorn
-	cargo build --locked --profile release-lto $(BINARIES)
+	cargo build --locked --profile release-lto $(BINARIES) --bin dray-bench
 	$(AS_ROOT) target/release-lto/dray-bench $(FLAGS)
 	$(MAKE) replay
 
 replay: ## the balancer on traces of real clusters (TRACES=DIRECTORY), and the time of a round with 5,000 nodes
-	cargo build --locked --release -p dray-sim
+	cargo build --locked --release --workspace --bin dray-replay
 	target/release/dray-replay $(TRACES)
 
 book: ## render docs/ into target/book
