@@ -241,6 +241,22 @@ fn volume_keeps_the_creation_time_that_identifies_its_backups() {
 }
 
 #[test]
+fn other_creation_time_of_a_volume_is_a_difference() {
+    let mut live = start();
+    apply(&mut live, "db", 1, with_volume());
+    let mut backup = live.clone();
+    submit(&mut live, Op::TakeSnapshot);
+
+    let mut reports = reports(&live);
+    for task in reports.values_mut().flat_map(|report| report.assignment.tasks.values_mut()) {
+        task.volumes[0].created_ms -= 1;
+    }
+
+    let differences = resume(&mut backup, reports).unwrap();
+    assert!(differences.contains("has another backup history"), "{differences}");
+}
+
+#[test]
 fn unused_volume_is_adopted_only_if_its_copy_is_certain() {
     let mut live = start();
     let backup = live.clone();

@@ -85,7 +85,7 @@ impl<'a> Adoption<'a> {
             .new
             .workloads
             .get(&assignment.task.workload)
-            .and_then(|workload| workload.labels.get(PROJECT_LABEL));
+            .and_then(|workload| workload.labels.get(PROJECT_LABEL).cloned());
 
         for assigned in &assignment.volumes {
             // Reports are untrusted, so skip a volume whose name is invalid.
@@ -94,13 +94,19 @@ impl<'a> Adoption<'a> {
                 continue;
             };
 
+            // The creation time decides which backups the volume continues, and so which expire.
+            if self.old.volume(&id).is_some_and(|old| old.created_ms != assigned.created_ms) {
+                let change = format!("was replaced on {node}, and has another backup history");
+                self.note(&Change::Volume(Box::new(id.clone())), change);
+            }
+
             let mut volume = self.record_for_copy(
                 &id,
                 Candidate { node, dir: &assigned.dir, size_bytes: assigned.size_bytes },
             );
             volume.used |= assigned.used;
             volume.created_ms = assigned.created_ms;
-            volume.project = project.cloned();
+            volume.project.clone_from(&project);
             // An assignment also lists the slot's volumes that the template doesn't mount. Those
             // that it does mount get the size and the reservation that the mount requests.
             let mount = assignment.template.volumes().find(|mount| mount.name == assigned.name);
