@@ -231,7 +231,7 @@ impl<'a> Adoption<'a> {
             },
             observed: assumed_status(assigned, same_instance, now_ms),
             migration: None,
-            created_ms: old.map_or(now_ms, |old| old.created_ms),
+            created_ms: self.task_created_ms(assigned),
             restore: assigned
                 .restore
                 .clone()
@@ -251,6 +251,28 @@ impl<'a> Adoption<'a> {
         );
 
         self.new.tasks.insert(id.clone(), task.into());
+    }
+
+    /// Returns a claimed task's creation time, which separates its checkpoints from those of
+    /// earlier tasks with its name. An assignment lacks that time, but a task never changes its IP.
+    /// So a task that the log lacks counts as created at its first checkpoint with that IP.
+    fn task_created_ms(&self, assigned: &TaskAssignment) -> u64 {
+        let id = &assigned.task;
+        if let Some(old) = self.old.task(id)
+            && old.ip == assigned.ip
+        {
+            return old.created_ms;
+        }
+
+        // A deleted workload with the same name may have had the IP too.
+        let earliest_ms = self.new.workloads.get(&id.workload).map_or(0, |one| one.created_ms);
+        self.new
+            .checkpoints
+            .values()
+            .filter(|one| one.subject.task == *id && one.subject.ip == assigned.ip)
+            .map(|one| one.created_ms)
+            .filter(|created_ms| *created_ms >= earliest_ms)
+            .fold(self.new.clock_ms, u64::min)
     }
 
     /// Notes for the admin how a claimed task differs from the log. `same_instance` is the log's

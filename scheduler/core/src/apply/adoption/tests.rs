@@ -9,13 +9,15 @@ use dray_model::assignment::{
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::{CheckpointName, Epoch};
 use dray_model::secret::{PutMode, SealedValue, SecretId, SecretKind};
+use dray_model::spec::NodeLossPolicy;
 use dray_model::task::Exit;
 use dray_model::volume::StoredVolume;
 use dray_model::{ClusterId, DesiredState, NodeName, TaskId, TaskPhase};
 use serde_json::{Value, json};
 
 use crate::apply::plan_record_held_node;
-use crate::command::{CheckpointRequest, ImportedImage, NodeReport, Op};
+use crate::checkpoints::start_source;
+use crate::command::{CheckpointRequest, Command, ImportedImage, NodeReport, Op};
 use crate::outcome::Reply;
 use crate::plan::{PlannerConfig, plan};
 use crate::refusal::Refusal;
@@ -79,6 +81,26 @@ fn apply(state: &mut State, name: &str, replicas: u32, mut container: Value) {
 
 fn with_volume() -> Value {
     json!({"volumes": [{"name": "data", "mountPath": "/data"}]})
+}
+
+/// Takes a checkpoint of `web-0`, which must run on `node-1`.
+fn take_checkpoint(state: &mut State) -> CheckpointName {
+    let name: CheckpointName = "mine".parse().unwrap();
+    let request = CheckpointRequest {
+        task: "web-0".parse().unwrap(),
+        name: Some(name.clone()),
+        leave_running: true,
+        base: None,
+        origin: CheckpointOrigin::User,
+    };
+    run(state, Op::CreateCheckpoint(request)).unwrap();
+    let file = CheckpointFile { digest: "sha256:b".into(), size_bytes: 1, at_ms: state.clock_ms() };
+    let event = CheckpointEvent::Taken { file, stats: CheckpointStats::default() };
+    let checkpoints = vec![CheckpointReport { checkpoint: name.clone(), event }];
+    let empty = NodeReport::empty(node(1), state.session(&node(1)).unwrap());
+    submit(state, Op::Report(NodeReport { checkpoints, ..empty }));
+
+    name
 }
 
 fn reports(state: &State) -> Reports {
@@ -226,6 +248,39 @@ fn finished_task_keeps_its_exit_code() {
 }
 
 #[test]
+fn task_that_the_backup_lacks_restores_only_its_own_checkpoints() {
+    let mut live = start();
+    let mut backup = live.clone();
+    submit(&mut live, Op::Cordon { node: node(2) });
+    apply(&mut live, "web", 1, json!({}));
+    take_checkpoint(&mut live);
+
+    // The cluster is resumed after the checkpoint was taken.
+    let index = backup.applied() + 1;
+    let later = Command::new(live.clock_ms() + 1000, Op::TakeSnapshot);
+    crate::apply(&mut backup, index, &later).result.unwrap();
+
+    let is_restored_after_node_loss = |reports: Reports| {
+        let mut state = backup.clone();
+        resume(&mut state, reports).unwrap();
+
+        let id: TaskId = "web-0".parse().unwrap();
+        let mut workload = state.workload(&id.workload).unwrap().clone();
+        workload.spec.on_node_loss = Some(NodeLossPolicy::Restore);
+        start_source(&state, state.task(&id).unwrap(), &workload).checkpoint().is_some()
+    };
+    assert!(is_restored_after_node_loss(reports(&live)));
+
+    let mut of_earlier_task = reports(&live);
+    for report in of_earlier_task.values_mut() {
+        for checkpoint in report.assignment.checkpoints.values_mut() {
+            checkpoint.subject.ip = [10, 88, 9, 9].into();
+        }
+    }
+    assert!(!is_restored_after_node_loss(of_earlier_task));
+}
+
+#[test]
 fn volume_keeps_the_creation_time_that_identifies_its_backups() {
     let mut live = start();
     let mut backup = live.clone();
@@ -352,20 +407,7 @@ fn ignored_node_loses_its_tasks_but_not_its_files() {
     submit(&mut live, Op::Cordon { node: node(2) });
     apply(&mut live, "web", 1, json!({}));
 
-    let name: CheckpointName = "mine".parse().unwrap();
-    let request = CheckpointRequest {
-        task: "web-0".parse().unwrap(),
-        name: Some(name.clone()),
-        leave_running: true,
-        base: None,
-        origin: CheckpointOrigin::User,
-    };
-    run(&mut live, Op::CreateCheckpoint(request)).unwrap();
-    let file = CheckpointFile { digest: "sha256:b".into(), size_bytes: 1, at_ms: 1 };
-    let event = CheckpointEvent::Taken { file, stats: CheckpointStats::default() };
-    let checkpoints = vec![CheckpointReport { checkpoint: name.clone(), event }];
-    let empty = NodeReport::empty(node(1), live.session(&node(1)).unwrap());
-    submit(&mut live, Op::Report(NodeReport { checkpoints, ..empty }));
+    let name = take_checkpoint(&mut live);
 
     let mut backup = live.clone();
     submit(&mut live, Op::TakeSnapshot);
