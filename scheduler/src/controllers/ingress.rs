@@ -13,7 +13,7 @@ mod caddy;
 mod certificates;
 mod routes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -160,7 +160,9 @@ impl IngressController {
             caddy: Caddy::find(state, &self.agents),
             earlier_refusals: std::mem::take(&mut attempt.refusals),
             refusals: Refusals::new(),
+            postponed: BTreeSet::new(),
         };
+        let is_caddy_running = validator.caddy.is_some();
         let sections = self.render_sections(state)?;
 
         // Start with the default options and each section's stored version, which remain if the
@@ -184,17 +186,18 @@ impl IngressController {
             self.store_routes(state, routes).await?;
         }
 
-        if validator.caddy.is_some() {
+        if is_caddy_running && !validator.postponed.contains(caddyfile::OPTIONS) {
             let error = errors.get(caddyfile::OPTIONS);
             if error.is_none() || attempt.confirm_refusal(options_digest(state), Instant::now()) {
                 self.record_options_status(state, error).await?;
             }
         }
 
-        // Without a Caddy to validate the changes, the attempt must be repeated later. So must one
-        // with refused options, which may name a file that the agent hasn't written yet.
-        attempt.is_up_to_date =
-            validator.caddy.is_some() && !errors.contains_key(caddyfile::OPTIONS);
+        // Unless Caddy has judged all changes, the attempt must be repeated later. So must one with
+        // refused options, which may name a file that the agent hasn't written yet.
+        attempt.is_up_to_date = is_caddy_running
+            && validator.postponed.is_empty()
+            && !errors.contains_key(caddyfile::OPTIONS);
         attempt.errors = errors;
         Ok(())
     }
@@ -392,19 +395,28 @@ async fn update_section(
     match validator.verdict(name, &section).await {
         Some(Verdict::Accepted) => *routes = updated,
         Some(Verdict::Refused(reason)) => bail!("{reason}"),
-        // The section waits for the next attempt.
-        None => {}
+        // A crash may be transient, so it counts only for the options, which have a grace period.
+        Some(Verdict::Crashed(reason)) if name == caddyfile::OPTIONS => bail!("{reason}"),
+        Some(Verdict::Crashed(reason)) => {
+            tracing::info!("failed to validate {name}: {reason}");
+            validator.postponed.insert(name.to_owned());
+        }
+        None => {
+            validator.postponed.insert(name.to_owned());
+        }
     }
     Ok(())
 }
 
 /// Obtains Caddy's verdicts during one attempt to configure it.
 struct Validator {
-    /// `None` if Caddy isn't running, or has failed to give a verdict during this attempt.
+    /// `None` if Caddy isn't running, or a call to it has failed during this attempt.
     caddy: Option<Caddy>,
     /// The refusals of the previous attempt. Those that don't recur are forgotten.
     earlier_refusals: Refusals,
     refusals: Refusals,
+    /// The names of the changed sections that wait for the next attempt, for lack of a verdict.
+    postponed: BTreeSet<String>,
 }
 
 impl Validator {
@@ -512,5 +524,24 @@ mod tests {
         assert!(!attempt.confirm_refusal(1, start));
         assert!(attempt.confirm_refusal(1, later));
         assert!(!attempt.confirm_refusal(2, later), "the options have changed");
+    }
+
+    #[tokio::test]
+    async fn only_a_changed_section_waits_for_a_verdict() {
+        let mut validator = Validator {
+            caddy: None,
+            earlier_refusals: Refusals::new(),
+            refusals: Refusals::new(),
+            postponed: BTreeSet::new(),
+        };
+        let mut routes = Routes::default();
+        routes.file.0.insert(caddyfile::OPTIONS.into(), "text".into());
+
+        for name in [caddyfile::OPTIONS, "shop/shop.test"] {
+            let section = Section { text: "text".into(), pem: None };
+            update_section(&mut routes, name, Ok(section), &mut validator).await.unwrap();
+        }
+
+        assert_eq!(Vec::from_iter(validator.postponed), ["shop/shop.test"]);
     }
 }

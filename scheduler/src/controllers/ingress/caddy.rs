@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use dray_model::event::shorten;
 use dray_model::ingress::Certificate;
 use dray_proto::internal::InspectIngressRequest;
@@ -30,10 +30,13 @@ const LOG_LINES: u64 = 500;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Whether Caddy can load a Caddyfile.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Accepted,
     /// With Caddy's explanation.
     Refused(String),
+    /// The command has failed without an explanation, which may not be the Caddyfile's fault.
+    Crashed(String),
 }
 
 /// The ingress's ready task.
@@ -82,7 +85,7 @@ impl Caddy {
                 }
             }
 
-            parse_refusal(&String::from_utf8_lossy(&stderr)).map(Verdict::Refused)
+            Ok(parse_failure(&String::from_utf8_lossy(&stderr)))
         };
 
         timeout(CALL_TIMEOUT, run).await?
@@ -134,12 +137,16 @@ impl Caddy {
 }
 
 /// Finds Caddy's reason in the error output of a failed validation. Without one, the command itself
-/// has failed, which says nothing about the Caddyfile.
-fn parse_refusal(stderr: &str) -> Result<String> {
-    let Some(error) = stderr.lines().rev().find_map(|line| line.strip_prefix("Error: ")) else {
-        bail!("`caddy validate` failed: {}", explain(stderr.lines().last().unwrap_or_default()));
-    };
-    Ok(explain(error))
+/// has failed.
+fn parse_failure(stderr: &str) -> Verdict {
+    if let Some(error) = stderr.lines().rev().find_map(|line| line.strip_prefix("Error: ")) {
+        return Verdict::Refused(explain(error));
+    }
+
+    // The last lines of a panic are only its stack trace.
+    let panic = stderr.lines().find(|line| line.starts_with("panic: "));
+    let line = panic.or_else(|| stderr.lines().last()).unwrap_or("no output");
+    Verdict::Crashed(format!("`caddy validate` crashed: {}", explain(line)))
 }
 
 /// Drops the parts of Caddy's error that are about the generated file.
@@ -149,4 +156,18 @@ fn explain(error: &str) -> String {
     let mut text = error.rsplit_once(", at -:").map_or(error, |(text, _)| text).to_owned();
     shorten(&mut text, ERROR_BYTES_MAX);
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_without_an_error_is_a_crash() {
+        assert_eq!(parse_failure("info\nError: bogus\n"), Verdict::Refused("bogus".into()));
+        assert_eq!(
+            parse_failure("panic: nil map\n\nmain.main()\n"),
+            Verdict::Crashed("`caddy validate` crashed: panic: nil map".into())
+        );
+    }
 }
