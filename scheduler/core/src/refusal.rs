@@ -388,6 +388,8 @@ pub enum RestartBlocker {
     Restoring { checkpoint: CheckpointName },
     #[error("{node} is lost; if its machine is off, run `clusterctl node off {node}`")]
     NodeLost { node: NodeName },
+    #[error("{node} is off; start its machine again, or let the task fail over to another node")]
+    NodeOff { node: NodeName },
     #[error(
         "it would start at revision {revision}, whose rollout is paused; resume or undo the \
          rollout, or restart the container with `clusterctl kill`"

@@ -51,6 +51,9 @@ fn find_blocker(state: &State, task: &Task) -> Option<RestartBlocker> {
         return Some(RestartBlocker::Restoring { checkpoint: checkpoint.clone() });
     }
     if let Some(node) = task.node.as_ref().filter(|node| !state.is_ready(node)) {
+        if state.node(node).is_some_and(|node| node.off) {
+            return Some(RestartBlocker::NodeOff { node: node.clone() });
+        }
         return Some(RestartBlocker::NodeLost { node: node.clone() });
     }
 

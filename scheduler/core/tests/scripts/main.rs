@@ -198,6 +198,16 @@ fn checkpoint_chain_length_is_limited() {
 }
 
 #[test]
+fn restart_does_not_advise_declaring_a_node_off_twice() {
+    let mut harness = with_checkpoint_policy("apply redis volume=/data loss=wait");
+    harness.run("lose node-1");
+    harness.run("off node-1");
+
+    let refused = harness.run("restart-task redis-0");
+    assert!(refused[0].contains("node-1 is off; start its machine"), "{refused:?}");
+}
+
+#[test]
 fn etags_change_with_requests_but_not_with_status() {
     let mut harness = with_checkpoint_policy("apply redis volume=/data loss=wait");
     for command in ["node node-2", "checkpoint redis-0 mine"] {
