@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy};
+use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, Diagnosis, RetryPolicy};
 use dray_proto::rpc::Streaming;
 use dray_proto::time::{self, WireTime};
 use dray_proto::v1::{LogLine, LogsRequest, LogsResponse, Stream};
@@ -186,15 +186,17 @@ impl<'a> LogPrinter<'a> {
                 Err(error) if is_first_attempt => return Err(error.into()),
                 // The task was deleted while the stream was broken, so its log has ended.
                 Err(error) if error.code() == Some(Code::NotFound) => return Ok(()),
-                // Try again below. Tell the user why, but only once for each reason in a row.
-                Err(CallError::Refused(status)) if Client::is_retryable(&status) => {
-                    let notice = format!("waiting: {}", CallError::Refused(status));
+                Err(error) => {
+                    let Some(notice) = waiting_notice(&error, self.client.wait_limit()) else {
+                        return Err(error.into());
+                    };
+
+                    // Try again below. Tell the user why, but only once for each reason in a row.
                     if notice != last_notice {
                         self.out.borrow_mut().note(&notice);
                         last_notice = notice;
                     }
                 }
-                Err(error) => return Err(error.into()),
             }
 
             is_first_attempt = false;
@@ -253,6 +255,22 @@ impl<'a> LogPrinter<'a> {
     }
 }
 
+/// Says what a followed log waits for after it couldn't be reopened, or returns `None` if the error
+/// is final. Tasks run on without schedulers, so only the user's `timeout` limits that wait.
+fn waiting_notice(error: &CallError, timeout: Option<Duration>) -> Option<String> {
+    match error {
+        CallError::Refused(status) if Client::is_retryable(status) => {
+            Some(format!("waiting: {error}"))
+        }
+        CallError::Unreachable { diagnosis, .. }
+            if timeout.is_none() && *diagnosis != Diagnosis::Distrust =>
+        {
+            Some("waiting: no quorum of the schedulers is responding".to_owned())
+        }
+        CallError::Refused(_) | CallError::Unreachable { .. } => None,
+    }
+}
+
 /// Reads a log to its end, calling `each` for every line.
 pub(crate) async fn read(
     client: &Client,
@@ -275,4 +293,22 @@ pub(crate) async fn read(
         each(line);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn followed_log_waits_for_the_schedulers_unless_it_has_a_timeout() {
+        let waits = |diagnosis, timeout| {
+            let error = CallError::Unreachable { tried: Vec::new(), diagnosis };
+            waiting_notice(&error, timeout).is_some()
+        };
+
+        assert!(waits(Diagnosis::NoLeader, None));
+        assert!(waits(Diagnosis::Down, None));
+        assert!(!waits(Diagnosis::NoLeader, Some(Duration::from_secs(5))));
+        assert!(!waits(Diagnosis::Distrust, None));
+    }
 }
