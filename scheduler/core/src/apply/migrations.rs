@@ -42,20 +42,7 @@ pub(super) fn create(
     }
 
     let checked = check_migrations(ClusterSnapshot::new(state), tasks, overrides, selection)?;
-
-    let mut group = None;
-    let mut ids = Vec::new();
-    for (task, feasible) in checked {
-        let id = state.next_migration();
-        // Several tasks form a group. It takes its first member's id, which makes it unique.
-        if tasks.len() > 1 && group.is_none() {
-            group = Some(GroupId(id.0));
-        }
-
-        put_requested(state, NewMigration { id, group, task: &task, feasible, reason })?;
-        ids.push(id);
-    }
-
+    let ids = put_group(state, checked, |_| reason)?;
     Ok(Reply::Migrations { ids })
 }
 
@@ -75,12 +62,10 @@ pub(super) fn rebalance(
 
     let mut ids = Vec::new();
     for planned in plan {
-        for (task, feasible) in possible_migrations(state, plan, planned) {
-            let reason = &plan.iter().find(|other| other.task == task).unwrap_or(planned).reason;
-            let id = state.next_migration();
-            put_requested(state, NewMigration { id, group: None, task: &task, feasible, reason })?;
-            ids.push(id);
-        }
+        let members = possible_migrations(state, plan, planned);
+        ids.extend(put_group(state, members, |task| {
+            &plan.iter().find(|other| other.task == *task).unwrap_or(planned).reason
+        })?);
     }
 
     if is_automatic && ids.is_empty() {
@@ -108,6 +93,31 @@ fn possible_migrations(
     let overrides = MigrationOverrides::default();
     check_affinity_group(&mut snapshot, task, &available, &planned.target, &overrides)
         .unwrap_or_default()
+}
+
+/// Stores new migrations that are committed or aborted together, and returns their IDs.
+fn put_group<'a>(
+    state: &mut State,
+    members: Vec<(TaskId, FeasibleMigration)>,
+    reason_of: impl Fn(&TaskId) -> &'a MigrationReason,
+) -> Result<Vec<MigrationId>, Refusal> {
+    let has_several = members.len() > 1;
+
+    let mut group = None;
+    let mut ids = Vec::new();
+    for (task, feasible) in members {
+        let id = state.next_migration();
+        // Several tasks form a group. It takes its first member's id, which makes it unique.
+        if has_several && group.is_none() {
+            group = Some(GroupId(id.0));
+        }
+
+        let reason = reason_of(&task);
+        put_requested(state, NewMigration { id, group, task: &task, feasible, reason })?;
+        ids.push(id);
+    }
+
+    Ok(ids)
 }
 
 /// Stores a new migration in the phase `Requested`, and links its task to it. Reserves what the

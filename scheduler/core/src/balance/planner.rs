@@ -435,7 +435,9 @@ fn failing_targets(state: &State, now_ms: u64) -> BTreeSet<&NodeName> {
 
     let mut failures = BTreeMap::<_, BTreeSet<_>>::new();
     for migration in state.migrations().values() {
-        if let [.., before, end] = migration.history.as_slice()
+        // One member's failure aborts its whole group, so only the first member counts.
+        if migration.group.is_none_or(|group| group.0 == migration.id.0)
+            && let [.., before, end] = migration.history.as_slice()
             && (before.phase, end.phase) == (MigrationPhase::Reserved, MigrationPhase::Aborted)
             && now_ms < end.at_ms.saturating_add(FAILURE_WINDOW_MS)
         {

@@ -208,6 +208,35 @@ fn restart_does_not_advise_declaring_a_node_off_twice() {
 }
 
 #[test]
+fn balancer_migrates_an_affinity_group_as_a_whole_or_not_at_all() {
+    let mut harness = Harness::new();
+    for command in [
+        "node node-1 tracking=wp",
+        "import node-1 redis:7 sha256:a",
+        "apply a",
+        "apply b with=a",
+        "settle",
+        "run node-1",
+        "node node-2 tracking=wp",
+        "apply a with=b",
+        "taint node-1 add=gpu",
+        "measure 10",
+        "round",
+        "abort m-2 canceled",
+    ] {
+        harness.run(command);
+    }
+
+    assert_eq!(
+        harness.run("migrations"),
+        [
+            "m-1 of g-1 a-0 node-1 -> node-2 Aborted: group member m-2 failed: canceled",
+            "m-2 of g-1 b-0 node-1 -> node-2 Aborted: canceled",
+        ]
+    );
+}
+
+#[test]
 fn etags_change_with_requests_but_not_with_status() {
     let mut harness = with_checkpoint_policy("apply redis volume=/data loss=wait");
     for command in ["node node-2", "checkpoint redis-0 mine"] {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use dray_model::placement::{CountedResources, NodeAffinity, TopologySpread};
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage};
-use dray_model::{CpuMillis, MemoryBytes, NodeName, TaskId, WorkloadSpec};
+use dray_model::{CpuMillis, MemoryBytes, Migration, NodeName, TaskId, WorkloadSpec};
 use dray_scheduler_core::Op;
 use dray_scheduler_core::balance::{
     Balancer, RebalanceTrigger, balance, explain_node, explain_task,
@@ -130,15 +130,19 @@ impl Harness {
 
     fn finish(&mut self) {
         let requested = self.state.migrations().values().filter(|m| m.is_undecided());
-        for migration in requested.cloned().collect::<Vec<_>>() {
-            let id = migration.id;
-            let source = migration.source;
-            let target = migration.target;
-            self.run(&format!("reserve {id}"));
+        let requested: Vec<Migration> = requested.cloned().collect();
+        let groups =
+            requested.chunk_by(|one, other| one.group.is_some() && one.group == other.group);
+        for members in groups {
+            self.run(&format!("reserve {}", members[0].id));
             for milestone in ["prepared", "restored", "resumed"] {
-                self.run(&format!("milestone {target} {id} target {milestone}"));
+                for Migration { id, target, .. } in members {
+                    self.run(&format!("milestone {target} {id} target {milestone}"));
+                }
             }
-            self.run(&format!("milestone {source} {id} source cleaned"));
+            for Migration { id, source, .. } in members {
+                self.run(&format!("milestone {source} {id} source cleaned"));
+            }
         }
     }
 }
