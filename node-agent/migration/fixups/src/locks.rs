@@ -19,7 +19,6 @@
 //! cannot be reacquired, the restore fails: an application that wrongly believes it holds a lock
 //! could corrupt its data.
 
-mod entry;
 mod take;
 
 use std::collections::BTreeMap;
@@ -34,9 +33,8 @@ use dray_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use dray_process::inject::{
     InjectError, InjectionSession, inject_syscalls, with_container_stopped,
 };
+pub use dray_process::locks::{FileLock, LockAccess, LockEntry, LockKind};
 use dray_process::traced::{TracedError, wait_untraced};
-pub use entry::LockEntry;
-pub use entry::{FileLock, LockAccess, LockKind};
 use serde::{Deserialize, Serialize};
 use take::acquire;
 use thiserror::Error;

@@ -13,6 +13,7 @@ pub mod freezer;
 pub mod inject;
 pub mod interrupted;
 pub mod kernel;
+pub mod locks;
 pub mod maps;
 pub mod name;
 pub mod netlink;
