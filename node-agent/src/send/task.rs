@@ -76,7 +76,7 @@ impl DumpCandidate {
 
         let mut skipped_bytes = 0;
         for one in main.with_sidecars() {
-            skipped_bytes += skipped_memfd_bytes(&one.spec.freezer.pids()?, one.mount_points());
+            skipped_bytes += skipped_memfd_bytes(&one.spec.freezer.pids()?, one.mount_points())?;
         }
         main.skipped_bytes = skipped_bytes;
 

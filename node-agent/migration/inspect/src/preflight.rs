@@ -41,6 +41,7 @@ use std::{io, thread};
 use diag::AcceptQueue;
 use dray_fixups::{cgroups, chroot, terminals, vfork};
 use dray_process::freezer::{Freezer, FreezerError};
+use dray_process::locks::LockEntry;
 use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
 pub use frozen::{inspect_cgroups_and_zombies, inspect_frozen};
@@ -303,7 +304,7 @@ fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     let mut descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
     // Reading the node's locks waits for an RCU grace period.
     if descriptors.any(|fd| fd.link.starts_with('/') && fd.link != "/dev/null") {
-        facts.locks = facts::locks()?;
+        facts.locks = LockEntry::read_all()?;
     }
 
     for process in facts.processes.iter_mut() {

@@ -169,6 +169,8 @@ pub enum ScanError {
     List(#[source] FreezerError),
     #[error("failed to compare a memfd")]
     Memfd(#[source] io::Error),
+    #[error("failed to list the node's file leases")]
+    Leases(#[source] io::Error),
     /// The memory of a frozen process can't be scanned.
     #[error("failed to scan the memory of process {pid}")]
     Process {

@@ -1,9 +1,13 @@
 //! File lock types, and parsing of the kernel's lock entries in `/proc`.
 
 use std::fmt;
+use std::fs::File;
+use std::io::{self, Read as _};
 
 use rustix::fs::makedev;
 use serde::{Deserialize, Serialize};
+
+use crate::ranges::PAGE;
 
 /// A file lock or lease, with its byte range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -50,7 +54,29 @@ pub struct LockEntry {
     pub lock: FileLock,
 }
 
+impl FileLock {
+    /// Whether any other open of the file sends the holder `SIGIO`, which kills it by default.
+    #[must_use]
+    pub fn is_write_lease(self) -> bool {
+        self.kind == LockKind::Lease && self.access == LockAccess::Write
+    }
+}
+
 impl LockEntry {
+    /// Lists the locks of all processes on the node, including those that no descriptor shows
+    /// because only a mapping keeps their file open. Blocks for 10 ms or more.
+    ///
+    /// # Errors
+    /// Fails if `/proc/locks` can't be read.
+    pub fn read_all() -> io::Result<Vec<Self>> {
+        // The kernel lists up to a page for each read, and may skip a lock between two reads if
+        // another is released. Without a capacity, the first read would get only one line.
+        let mut text = String::with_capacity(PAGE);
+        File::open("/proc/locks")?.read_to_string(&mut text)?;
+
+        Ok(text.lines().filter_map(Self::parse).collect())
+    }
+
     /// Parses a line such as `1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF`. Returns `None` for
     /// blocked lock requests (marked `->`) and for leases that are being broken, since neither
     /// counts as held.

@@ -330,11 +330,6 @@ pub(super) fn multicast_groups(pid: i32) -> u64 {
     (lines("igmp") + lines("igmp6")) as u64
 }
 
-/// Returns the file locks of all processes on the node (proc_locks(5)).
-pub(super) fn locks() -> io::Result<Vec<locks::LockEntry>> {
-    Ok(fs::read_to_string("/proc/locks")?.lines().filter_map(locks::LockEntry::parse).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

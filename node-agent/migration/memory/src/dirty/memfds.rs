@@ -5,7 +5,7 @@
 //! The target writes the pages straight into a new file ([`crate::pages::IncomingMemfd`]), so the
 //! freeze only has to compare them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use dray_linux::process::descriptors;
 use dray_process::bounded;
+use dray_process::locks::LockEntry;
 use dray_process::maps::{MapsLine, map_files_path};
 use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges};
 use dray_process::sys::mapped::MappedFile;
@@ -42,6 +43,9 @@ pub(super) struct Memfds {
     all: BTreeMap<u32, Memfd>,
     /// How many have been found so far. A number is never used twice.
     numbers_used: u32,
+    /// The inode numbers of the files that had a write lease when last checked. Opening such a file
+    /// would send its holder `SIGIO`.
+    leased_inodes: BTreeSet<u64>,
     pub(super) mounts: MountPoints,
 }
 
@@ -73,8 +77,9 @@ struct FoundFile {
 
 impl Memfds {
     /// Finds the large memfds that the processes have open or mapped, and forgets the others. A
-    /// memfd that this misses is left to CRIU.
-    pub(super) fn discover(&mut self, pids: &[i32]) {
+    /// memfd that this misses is left to CRIU. Returns the [`skipped_memfd_bytes`], which are
+    /// complete only for running processes.
+    pub(super) fn discover(&mut self, pids: &[i32], is_frozen: bool) -> Result<u64, ScanError> {
         let mut found = self.find_large_or_known(pids);
 
         // Give the known memfds their current paths, and forget those that are gone.
@@ -87,21 +92,43 @@ impl Memfds {
         // The rest are new. Their number is limited, so prefer the largest.
         let mut largest_first: Vec<FoundFile> = found.into_values().collect();
         largest_first.sort_unstable_by(|one, other| other.cmp(one));
-        let newly_found: Vec<_> = largest_first
-            .into_iter()
-            .filter_map(|file| Memfd::at(file.path, &self.mounts))
-            .take(MEMFDS_MAX - self.all.len())
-            .collect();
 
-        for memfd in newly_found {
-            let has_free_number = self.numbers_used < MEMFD_NUMBER_COUNT;
+        // Listing the leases is slow, so it is done only for a new file, and never in the freeze.
+        let mut needs_leases = !is_frozen;
+        let mut skipped_bytes = 0;
+        for FoundFile { data_bytes, path } in largest_first {
+            if is_frozen && self.is_full() {
+                break;
+            }
+
+            let Some(pinned) = PinnedFile::at(&path) else { continue };
+            let Some(origin) = origin(&pinned.metadata, &pinned.path, &self.mounts) else {
+                continue;
+            };
             // The task is running, so a path in `/proc` may have come to refer to a known memfd
             // since it was listed.
-            if has_free_number && !self.is_known(memfd.origin.id()) {
-                self.all.insert(FIRST_MEMFD_NUMBER + self.numbers_used, memfd);
+            if self.is_known(origin.id()) {
+                continue;
+            }
+
+            if needs_leases && !self.is_full() {
+                self.leased_inodes = write_leased_inodes().map_err(ScanError::Leases)?;
+                needs_leases = false;
+            }
+
+            if self.is_full() || self.leased_inodes.contains(&origin.inode) || !pinned.is_data() {
+                skipped_bytes += data_bytes;
+            } else {
+                self.all.insert(FIRST_MEMFD_NUMBER + self.numbers_used, Memfd::new(path, origin));
                 self.numbers_used += 1;
             }
         }
+
+        Ok(skipped_bytes)
+    }
+
+    fn is_full(&self) -> bool {
+        self.all.len() >= MEMFDS_MAX || self.numbers_used >= MEMFD_NUMBER_COUNT
     }
 
     /// Lists the processes' unnamed files that are worth pre-copying, by device and inode number. A
@@ -185,37 +212,18 @@ impl Memfds {
 /// Returns the size of the large unnamed files that pre-copy would leave to CRIU, although the
 /// target could recreate them: executables, those with a write lease, and those beyond
 /// [`MEMFDS_MAX`].
-#[must_use]
-pub fn skipped_memfd_bytes(pids: &[i32], mounts: MountPoints) -> u64 {
-    let memfds = Memfds { mounts, ..Memfds::default() };
-
-    let mut skipped_bytes = 0;
-    let mut eligible_sizes = Vec::new();
-    for FoundFile { data_bytes, path } in memfds.find_large_or_known(pids).into_values() {
-        let Some(pinned) = PinnedFile::at(&path) else { continue };
-        if origin(&pinned.metadata, &pinned.path, &memfds.mounts).is_none() {
-            continue;
-        }
-
-        if Memfd::at(path, &memfds.mounts).is_none() {
-            skipped_bytes += data_bytes;
-        } else {
-            eligible_sizes.push(data_bytes);
-        }
-    }
-
-    // Pre-copy prefers the largest.
-    eligible_sizes.sort_unstable();
-    skipped_bytes + eligible_sizes.iter().rev().skip(MEMFDS_MAX).sum::<u64>()
+///
+/// # Errors
+/// Fails if the node's leases can't be listed.
+pub fn skipped_memfd_bytes(pids: &[i32], mounts: MountPoints) -> Result<u64, ScanError> {
+    Memfds { mounts, ..Memfds::default() }.discover(pids, false)
 }
 
-/// Whether a path in `/proc` is a descriptor that holds a write lease.
-fn has_write_lease(path: &Path) -> bool {
-    let path = path.to_string_lossy();
-    let Some((process, fd)) = path.split_once("/fd/") else { return false };
-
-    let info = bounded::read_to_string(format!("{process}/fdinfo/{fd}")).unwrap_or_default();
-    info.lines().any(|line| line.contains(" LEASE ") && line.contains(" WRITE "))
+/// Leaves out the devices, for which stat(2) and `/proc/locks` may differ. A file that merely has
+/// the same number as a leased one is left to CRIU.
+fn write_leased_inodes() -> io::Result<BTreeSet<u64>> {
+    let leases = LockEntry::read_all()?.into_iter().filter(|entry| entry.lock.is_write_lease());
+    Ok(leases.map(|entry| entry.file.1).collect())
 }
 
 /// Returns the paths in `/proc` of a process's descriptors and mappings that may have no name.
@@ -272,6 +280,14 @@ impl PinnedFile {
         let flags = libc::O_NONBLOCK | libc::O_NOATIME;
         File::options().read(true).custom_flags(flags).open(&self.path).ok()
     }
+
+    /// Whether the file is readable, and neither a binary nor a script. A restore reopens a memfd,
+    /// after which it couldn't be executed.
+    fn is_data(&self) -> bool {
+        let mut magic = [0; 4];
+        let is_read = self.open().is_some_and(|file| file.read_exact_at(&mut magic, 0).is_ok());
+        is_read && magic != *b"\x7fELF" && !magic.starts_with(b"#!/")
+    }
 }
 
 /// Decides how the target recreates the file that is open at `path`. Returns `None` if that is left
@@ -305,30 +321,8 @@ fn huge_pool_bytes() -> u64 {
 }
 
 impl Memfd {
-    /// Returns `None` for a binary or a script: a restore reopens the memfd, after which it
-    /// couldn't be executed. Also for a file with a write lease, because opening it would send its
-    /// holder `SIGIO`.
-    fn at(path: PathBuf, mounts: &MountPoints) -> Option<Memfd> {
-        if has_write_lease(&path) {
-            return None;
-        }
-
-        let pinned = PinnedFile::at(&path)?;
-        let origin = origin(&pinned.metadata, &pinned.path, mounts)?;
-
-        let mut magic = [0; 4];
-        pinned.open()?.read_exact_at(&mut magic, 0).ok()?;
-        if magic == *b"\x7fELF" || magic.starts_with(b"#!/") {
-            return None;
-        }
-
-        Some(Memfd {
-            path,
-            origin,
-            is_reported: false,
-            mapped: None,
-            sums: FileChecksums::default(),
-        })
+    fn new(path: PathBuf, origin: MemfdOrigin) -> Memfd {
+        Memfd { path, origin, is_reported: false, mapped: None, sums: FileChecksums::default() }
     }
 
     fn open(&self) -> io::Result<File> {
@@ -380,33 +374,52 @@ mod tests {
             let bytes = skipped_memfd_bytes(&[holder.id().cast_signed()], MountPoints::new());
             holder.kill().unwrap();
             holder.wait().unwrap();
-            bytes
+            bytes.unwrap()
         };
 
         assert_eq!(skipped_bytes(b"data"), 0);
         assert_eq!(skipped_bytes(b"\x7fELF"), PRECOPIED_FILE_BYTES_MIN);
     }
 
-    #[test]
-    fn counting_skipped_bytes_breaks_no_lease() {
-        let file = tempfile::tempfile().unwrap();
+    /// Counts the skipped bytes of a process that takes a write lease on its standard input, and
+    /// then runs the Perl code `then`.
+    #[track_caller]
+    fn check_lease_survives(then: &str) {
+        // On overlayfs, a mapping wouldn't keep the lease.
+        let file = tempfile::tempfile_in("/dev/shm").unwrap();
         file.write_all_at(&vec![1; PRECOPIED_FILE_BYTES_MIN.try_into().unwrap()], 0).unwrap();
+        let inode = file.metadata().unwrap().ino();
 
-        // The holder closes its output once it has the lease: 1024 is `F_SETLEASE`, 1 `F_WRLCK`.
-        let script = "fcntl(STDIN, 1024, 1) or die $!; close STDOUT; sleep 600";
+        // The holder closes its output once it is ready: 1024 is `F_SETLEASE`, 1 `F_WRLCK`.
+        let script = format!("fcntl(STDIN, 1024, 1) or die $!; {then}; close STDOUT; sleep 600");
         let mut perl = std::process::Command::new("perl");
-        perl.args(["-e", script]).stdin(file).stdout(std::process::Stdio::piped());
+        perl.args(["-e", &script]).stdin(file).stdout(std::process::Stdio::piped());
         let mut holder = perl.spawn().unwrap();
+        drop(perl);
         io::read_to_string(holder.stdout.take().unwrap()).unwrap();
 
-        let pid = holder.id().cast_signed();
-        let bytes = skipped_memfd_bytes(&[pid], MountPoints::from([(PathBuf::from("/"), true)]));
-        let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/0")).unwrap_or_default();
+        let mounts = MountPoints::from([(PathBuf::from("/"), true)]);
+        let bytes = skipped_memfd_bytes(&[holder.id().cast_signed()], mounts);
+        let leased = write_leased_inodes();
         holder.kill().unwrap();
         holder.wait().unwrap();
 
-        assert!(info.contains("ACTIVE"), "{info}");
-        assert!(bytes >= PRECOPIED_FILE_BYTES_MIN);
+        assert!(leased.unwrap().contains(&inode));
+        assert_eq!(bytes.unwrap(), PRECOPIED_FILE_BYTES_MIN);
+    }
+
+    #[test]
+    fn counting_skipped_bytes_breaks_no_lease() {
+        check_lease_survives("");
+    }
+
+    /// Runs only as root, because nobody else may follow the links in `map_files`.
+    #[test]
+    fn lease_that_only_a_mapping_keeps_is_not_broken() {
+        if rustix::process::geteuid().is_root() {
+            // System call 9 is mmap(2), here with `PROT_READ` and `MAP_SHARED`.
+            check_lease_survives("syscall(9, 0, 4096, 1, 1, 0, 0) != -1 or die $!; close STDIN");
+        }
     }
 
     /// A reference would keep a closed memfd in the task's memory, and a mapping would fill holes
@@ -416,7 +429,7 @@ mod tests {
         let file = File::from(memfd_create("tracked", MemfdFlags::CLOEXEC).unwrap());
         file.write_all_at(&vec![1; PRECOPIED_FILE_BYTES_MIN.try_into().unwrap()], 0).unwrap();
         let mut memfds = Memfds::default();
-        memfds.discover(&[std::process::id().cast_signed()]);
+        memfds.discover(&[std::process::id().cast_signed()], false).unwrap();
         memfds.all.retain(|_, memfd| memfd.origin.id() == id(&file.metadata().unwrap()));
         assert_eq!(memfds.compare(false).unwrap()[0].written.bytes(), PRECOPIED_FILE_BYTES_MIN);
         assert_eq!(references("memfd:tracked"), 1);

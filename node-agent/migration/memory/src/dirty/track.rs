@@ -72,9 +72,9 @@ impl DirtyPageTracker {
     /// meanwhile.
     ///
     /// # Errors
-    /// Returns `List` if the freezer can't be read, and `Process` if a frozen process can't be
-    /// scanned. A running process that can't be scanned is omitted. After an error, the tracker has
-    /// forgotten some processes, and must not be used again.
+    /// Returns `List` if the freezer can't be read, `Leases` if `/proc/locks` can't, and `Process`
+    /// if a frozen process can't be scanned. A running process that can't be scanned is omitted.
+    /// After an error, the tracker has forgotten some processes, and must not be used again.
     pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
@@ -82,7 +82,7 @@ impl DirtyPageTracker {
         // found. The search would lengthen the freeze, and there is no time left to pre-copy new
         // memfds.
         if self.with_files && !(frozen && self.memfds.are_current()) {
-            self.memfds.discover(&pids);
+            self.memfds.discover(&pids, frozen)?;
         }
 
         // Processes that share an address space, as after vfork(2), are left to CRIU.
