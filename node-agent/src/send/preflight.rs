@@ -61,6 +61,7 @@ impl Preflight {
         let params = self.params;
         let mut candidate = DumpCandidate::inspect(machine, id)?;
         candidate.set_dump_options(params);
+        candidate.count_skipped_bytes(params)?;
         if self.is_checkpoint {
             // A migration pre-copies large deleted files and huge pages. A checkpoint leaves them
             // to CRIU, so count them with the *ghost files*: the deleted files whose contents

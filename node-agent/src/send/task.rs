@@ -59,7 +59,7 @@ pub(crate) struct DumpCandidate {
     /// This container's [`PreflightReport::lasting_pids`].
     lasting_pids: Vec<i32>,
     /// The size of the whole task's large unnamed files that pre-copy leaves to CRIU. Only
-    /// [`DumpCandidate::inspect`] finds it, for the main container.
+    /// [`DumpCandidate::count_skipped_bytes`] finds it, for the main container.
     skipped_bytes: u64,
 }
 
@@ -74,13 +74,24 @@ impl DumpCandidate {
             spec.stable_devices.clone_from(&main.files.stable_devices);
         }
 
+        Ok(main)
+    }
+
+    /// Measures the large unnamed files that go into CRIU's images in spite of pre-copy, if a
+    /// transfer with these parameters may use both.
+    pub(crate) fn count_skipped_bytes(&mut self, params: MigrationParams) -> Result<()> {
+        if params.engine == MigrationEngine::PreRestore
+            || params.dirty_tracking == DirtyTracking::None
+        {
+            return Ok(());
+        }
+
         let mut skipped_bytes = 0;
-        for one in main.with_sidecars() {
+        for one in self.with_sidecars() {
             skipped_bytes += skipped_memfd_bytes(&one.spec.freezer.pids()?, one.mount_points())?;
         }
-        main.skipped_bytes = skipped_bytes;
-
-        Ok(main)
+        self.skipped_bytes = skipped_bytes;
+        Ok(())
     }
 
     /// Inspects a task that nobody is migrating, cheaply and without any effect on it.

@@ -28,7 +28,8 @@ pub(super) fn inspect(
     id: &InstanceId,
     params: MigrationParams,
 ) -> Result<Inspection> {
-    let candidate = DumpCandidate::inspect(machine, id)?.for_migration(machine, assignment)?;
+    let mut candidate = DumpCandidate::inspect(machine, id)?.for_migration(machine, assignment)?;
+    candidate.count_skipped_bytes(params)?;
     let blockers = candidate.blockers(machine, params)?;
     let demand = candidate.requirements(machine, id, params)?;
     let (engine, unsupported) =
