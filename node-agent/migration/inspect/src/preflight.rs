@@ -302,8 +302,9 @@ fn gather_quick_facts(
 fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     let init = facts.init.pid;
     let mut descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
+    let has_open_file = descriptors.any(|fd| fd.link.starts_with('/') && fd.link != "/dev/null");
     // Reading the node's locks waits for an RCU grace period.
-    if descriptors.any(|fd| fd.link.starts_with('/') && fd.link != "/dev/null") {
+    if has_open_file || facts.processes.iter().any(|process| !process.mappings.is_empty()) {
         facts.locks = LockEntry::read_all()?;
     }
 

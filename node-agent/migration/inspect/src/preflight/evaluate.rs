@@ -15,6 +15,7 @@ use super::freeze_time::ObjectCounts;
 use super::report::{Blocker, ProcessCondition, UnsupportedObject};
 
 mod conditions;
+mod leases;
 
 /// Maximum size of a deleted file that can't be pre-copied, so that CRIU must copy it during the
 /// freeze. That takes about two seconds at 1 Gbit/s.
@@ -38,6 +39,7 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
     for process in &facts.processes {
         blockers.extend(membership_blockers(process, &facts.init, &container_pids));
         blockers.extend(conditions::process_blockers(process, facts));
+        blockers.extend(leases::write_lease_blocker(process, facts));
         for fd in &process.descriptors {
             blockers.extend(descriptor_blocker(process, fd, &container_mount_ids));
         }

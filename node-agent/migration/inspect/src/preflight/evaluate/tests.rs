@@ -276,6 +276,38 @@ fn external_file_locks_block() {
 }
 
 #[test]
+fn write_leases_on_files_that_are_copied_block() {
+    let lease = |access: &str, device: &str| {
+        let line = format!("1: LEASE  ACTIVE    {access} 105 {device}:80 0 EOF");
+        locks::LockEntry::parse(&line).expect("a lease")
+    };
+    let tmpfs = Mount { id: 8, point: "/run".into(), kind: "tmpfs".into(), device: "0:31".into() };
+
+    for (entry, deleted_bytes, blocks) in [
+        (lease("WRITE", "08:00"), None, false),
+        (lease("WRITE", "08:00"), Some(1), true),
+        (lease("WRITE", "00:1f"), None, true),
+        (lease("READ", "00:1f"), Some(1), false),
+    ] {
+        let fd = Descriptor { deleted_bytes, locks: vec![entry], ..open("/file") };
+        let mut facts = container(vec![fd]);
+        facts.mounts.push(tmpfs.clone());
+        facts.locks.push(entry);
+        check(&facts, blocks.then_some("write lease (fd 3)").as_slice());
+
+        facts.processes[1].descriptors.clear();
+        facts.processes[1].mappings.push(Mapping {
+            link: "/file".into(),
+            inode: 80,
+            deleted_bytes,
+            storage: Storage::Other,
+            device: None,
+        });
+        check(&facts, blocks.then_some("write lease mapped into memory").as_slice());
+    }
+}
+
+#[test]
 fn traced_exec_and_namespaced_processes_block() {
     let with = |process: ProcessFacts| ContainerFacts {
         processes: vec![sample(101), process],

@@ -60,6 +60,10 @@ impl UnsupportedObject {
             Self::Kernel { kind } if kind == "io_uring" => {
                 "disable io_uring in the application (for Node.js and libuv: UV_USE_IO_URING=0)"
             }
+            Self::Kernel { kind } if kind == "write lease" => {
+                "copying its file, which is deleted or on a tmpfs, would break the lease, so have \
+                 the application release it (F_SETLEASE)"
+            }
             Self::Socket { protocol: libc::IPPROTO_MPTCP, .. } => {
                 "disable MPTCP in the application (for Go: GODEBUG=multipathtcp=0)"
             }
