@@ -1,6 +1,6 @@
 //! Inspects a task's containers before a migration or checkpoint touches them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -58,6 +58,10 @@ pub(crate) struct DumpCandidate {
     shared_mounts: Vec<PathBuf>,
     /// This container's [`PreflightReport::lasting_pids`].
     lasting_pids: Vec<i32>,
+    /// This container's other processes at the inspection, which belong to `exec` commands.
+    exec_pids: BTreeSet<i32>,
+    /// The directories of which the container's root is an overlay, including the writable one.
+    layers: Vec<PathBuf>,
     /// The size of the whole task's large unnamed files that pre-copy leaves to CRIU. Only
     /// [`DumpCandidate::count_skipped_bytes`] finds it, for the main container.
     skipped_bytes: u64,
@@ -307,11 +311,15 @@ impl DumpCandidate {
         };
         let mut report = check(init, &spec.freezer, &spec.mounts)?;
         let lasting_pids = std::mem::take(&mut report.lasting_pids);
+        let mut exec_pids: BTreeSet<i32> = spec.freezer.pids()?.into_iter().collect();
+        for pid in &lasting_pids {
+            exec_pids.remove(pid);
+        }
 
-        let watches = dangling_watches(machine, id, &spec, &lasting_pids)
-            .context("failed to inspect the inotify watches")?;
-        report.blockers.extend(watches);
         let bundle = machine.bundle(id)?;
+        let mut layers = bundle.layers.clone();
+        layers.push(bundle.upper_dir());
+        report.blockers.extend(dangling_watches(init, &layers, &lasting_pids)?);
         report.blockers.extend(find_overwritten_mapping(
             &spec,
             &lasting_pids,
@@ -328,6 +336,8 @@ impl DumpCandidate {
             sidecars: Vec::new(),
             shared_mounts: Vec::new(),
             lasting_pids,
+            exec_pids,
+            layers,
             skipped_bytes: 0,
             files: TaskFiles::default(),
         })
@@ -408,8 +418,17 @@ impl DumpCandidate {
     pub(super) fn current_blockers(&self, is_thorough: bool) -> Result<Vec<Blocker>> {
         let check: Check = if is_thorough { inspect } else { confirm_blockers };
         let mut all = PreflightReport::default();
-        for DumpCandidate { spec, member, .. } in self.with_sidecars() {
-            let report = check(spec.init, &spec.freezer, &spec.mounts)?;
+        for DumpCandidate { spec, member, exec_pids, layers, .. } in self.with_sidecars() {
+            let mut report = check(spec.init, &spec.freezer, &spec.mounts)?;
+
+            // The inspection skipped the watches of `exec` commands, whose processes can outlive
+            // them.
+            let mut survivors = std::mem::take(&mut report.lasting_pids);
+            survivors.retain(|pid| exec_pids.contains(pid));
+            if !survivors.is_empty() {
+                report.blockers.extend(dangling_watches(spec.init, layers, &survivors)?);
+            }
+
             if self.sidecars.is_empty() {
                 return Ok(report.blockers);
             }
@@ -482,18 +501,10 @@ impl DumpCandidate {
     }
 }
 
-fn dangling_watches(
-    machine: &Machine,
-    member: &InstanceContainer,
-    spec: &DumpSpec,
-    pids: &[i32],
-) -> Result<Vec<Blocker>> {
-    let bundle = machine.bundle(member)?;
-    let mut layers = bundle.layers.clone();
-    layers.push(bundle.upper_dir());
-
-    let view = MountView::of(spec.init)?;
-    let paths = watches::dangling_symlinks(&view.root(), &layers, pids)?;
+fn dangling_watches(init: i32, layers: &[PathBuf], pids: &[i32]) -> Result<Vec<Blocker>> {
+    let view = MountView::of(init).context("failed to find the container's mounts")?;
+    let paths = watches::dangling_symlinks(&view.root(), layers, pids)
+        .context("failed to inspect the inotify watches")?;
     Ok(paths.into_iter().map(|path| Blocker::DanglingWatch { path }).collect())
 }
 

@@ -1,9 +1,11 @@
 //! State that CRIU loses or changes without an error. Each script sets up such state, and checks it
 //! after the migrations.
 
+use std::io::Read;
+use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::{manifest, wait};
@@ -186,6 +188,21 @@ fn watch_stays_on_its_symlink() -> Result<()> {
         crate::side_effects::wait_for_migratable(cluster, TASK, "no")?;
         expect_blocker(cluster, "watch on the dangling symlink /tmp/dir/link")?;
         migrate_with_both_engines(cluster)
+    })
+}
+
+#[test]
+fn dangling_watch_that_outlives_its_exec_command_blocks() -> Result<()> {
+    with_script("survivor", "pause('started')\n", |cluster| {
+        wait_for_step(cluster, "started")?;
+        let script = include_str!("hidden_state/surviving_watch.py");
+        let mut command = cluster.command(&["exec", TASK, "--", "python3", "-c", script])?;
+        let mut exec = command.stdout(Stdio::piped()).spawn()?;
+        exec.stdout.as_mut().context("no pipe")?.read_exact(&mut [0])?;
+
+        expect_rollback(cluster, "watch on the dangling symlink /tmp/link")?;
+        exec.wait()?;
+        Ok(())
     })
 }
 
