@@ -167,8 +167,8 @@ test-upgrade: images ## upgrade a running cluster from an earlier commit (UPGRAD
 	DRAY_EARLIER_BINARIES=$$(tests/build-commit.sh $(UPGRADE_FROM)) && export DRAY_EARLIER_BINARIES \
 		&& $(AS_ROOT) cargo test --locked --workspace --test upgrade -- --test-threads 1
 
-test-vm: images caddy ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, cluster or reboot)
-	$(AS_ROOT) tests/vm/run.sh $(TIER)
+test-vm: images caddy ## whole machines in QEMU: Debian 12 and 13 with their kernels, soft-dirty, power loss, reboots (TIER=kernel, cluster or reboot; DEBIAN=12 or 13)
+	$(AS_ROOT) tests/vm/run.sh $(TIER) $(if $(DEBIAN),--debian $(DEBIAN))
 
 test-stock: packages ## `make demo` and `make test` as a user of minimal Debian systems and a simulated Ubuntu (QUICK=1 compiles nothing; SYSTEMS=debian12, debian13 or ubuntu)
 	$(AS_ROOT) tests/stock.sh $(if $(QUICK),--quick) $(SYSTEMS)

@@ -31,7 +31,8 @@ jobs:
           - campaigns
           - fuzz
           - test-vm TIER=kernel
-          - test-vm TIER=cluster
+          - test-vm TIER=cluster DEBIAN=12
+          - test-vm TIER=cluster DEBIAN=13
           - test-vm TIER=reboot
           - test-stock QUICK=1
           - check-macos

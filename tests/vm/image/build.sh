@@ -1,22 +1,26 @@
 #!/bin/bash
 # Builds the VM images for `make test-vm` in target/vm. Idempotent: existing outputs are kept.
+# usage: build.sh [12 | 13]...
 #
 #   tools/            QEMU and debootstrap of Debian 12, unpacked; nothing is installed on this machine
-#   base.img          a Debian 12 root file system with the kernels' modules, built without a loop device
-#   kernel-KIND/      vmlinuz and initrd of each kernel: "stable" is Debian 12's own, "backports" a newer one
 #   qemu, qemu-img    launchers for the unpacked QEMU and its disk image tool
+#   debian-N/         for each release of Debian that is named, or for both:
+#     base.img        its root file system with the kernels' modules, built without a loop device
+#     kernel-KIND/    vmlinuz and initrd of each kernel: "stable" is the release's own, "backports" a newer one
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
 readonly root
 readonly here=$root/tests/vm/image out=$root/target/vm
-readonly release=bookworm
+readonly -A codenames=([12]=bookworm [13]=trixie)
 readonly guest_packages=(
     systemd systemd-sysv udev dbus kmod qemu-guest-agent
     iproute2 iputils-ping nftables wireguard-tools busybox-static procps
     openssh-server openssh-client python3
-    ca-certificates tini restic # the packages depend on them, and the VMs cannot download them
+    ca-certificates e2fsprogs tini restic # the packages depend on them, and the VMs cannot download them
 )
+# A normal installation of Debian 13 has systemd's sysctl settings, such as reverse path filtering.
+readonly -A release_packages=([trixie]=linux-sysctl-defaults)
 
 . "$root/deploy/host/apt.sh"
 . "$here/kernel.sh"
@@ -38,7 +42,7 @@ make_tools() {
     [[ -x $out/qemu && -x $out/qemu-img ]] && return
     say "QEMU and debootstrap"
     rm -rf "$tools"
-    fetch_packages "$work/tools" "$release" qemu-system-x86 qemu-utils debootstrap
+    fetch_packages "$work/tools" bookworm qemu-system-x86 qemu-utils debootstrap
     unpack_all "$work/tools" "$tools"
     make_starter qemu-img qemu-img
     make_starter qemu qemu-system-x86_64 -L "$tools/usr/share/qemu" -L "$tools/usr/share/seabios"
@@ -62,11 +66,11 @@ SCRIPT
 # Creates a minimal Debian with systemd and the QEMU guest agent, through which the tests run commands. Cached as a
 # tar file, because it takes a minute to build and rarely changes.
 make_root() {
-    local dir=$1 packages archive
-    packages=$(IFS=,; echo "${guest_packages[*]}")
+    local release=$1 dir=$2 packages archive
+    packages=$(IFS=,; echo "${guest_packages[*]}")${release_packages[$release]:+,${release_packages[$release]}}
     archive=$out/root-$(sha256sum <<<"$release $packages" | cut -c -16).tar
     if [[ ! -e $archive ]]; then
-        bootstrap_root "$dir" "$packages"
+        bootstrap_root "$release" "$dir" "$packages"
         tar -cf "$archive.new" -C "$dir" .
         mv "$archive.new" "$archive"
     else
@@ -77,7 +81,7 @@ make_root() {
 }
 
 bootstrap_root() {
-    local dir=$1 packages=$2
+    local release=$1 dir=$2 packages=$3
     DEBOOTSTRAP_DIR=$out/tools/usr/share/debootstrap sh "$out/tools/usr/sbin/debootstrap" \
         --variant=minbase --keyring="$debian_keyring" --include="$packages" \
         "$release" "$dir" "$(debian_mirror)" >"$out/debootstrap.log" 2>&1 ||
@@ -102,16 +106,22 @@ configure_root() {
 }
 
 make_image() {
-    local dir=$work/root kind
-    [[ -e $out/base.img ]] && return
+    local release=${codenames[$1]} image=$out/debian-$1 dir=$work/root
+    [[ -e $image/base.img ]] && return
     say "Debian $release, its kernel and one from backports"
-    make_root "$dir"
-    make_kernel stable "$release" "$dir"
-    make_kernel backports "$release-backports" "$dir"
+    make_root "$release" "$dir"
+    make_kernel "$release" "$dir" "$image/kernel-stable"
+    make_kernel "$release-backports" "$dir" "$image/kernel-backports"
     truncate -s 8G "$work/base.img"
     mke2fs -q -t ext4 -d "$dir" "$work/base.img"
-    mv "$work/base.img" "$out/base.img"
+    mv "$work/base.img" "$image/base.img"
+    rm -rf --one-file-system "$dir"
 }
+
+(($#)) || set -- 12 13
+for debian; do
+    [[ -v codenames[$debian] ]] || { echo "no image of Debian $debian: use 12 or 13" >&2; exit 2; }
+done
 
 mkdir -p "$out"
 work=$(mktemp -d "$out/work.XXXXXX")
@@ -119,8 +129,8 @@ trap 'rm -rf "$work"' EXIT
 # Rebuild the outputs when these scripts change.
 recipe=$(cat "$here"/*.sh "$here/init" | sha256sum | cut -c -16)
 if [[ $(cat "$out/recipe" 2>/dev/null) != "$recipe" ]]; then
-    rm -rf "$out"/{base.img,kernel-stable,kernel-backports,qemu,qemu-img}
+    rm -rf "$out"/{debian-*,qemu,qemu-img}
+    echo "$recipe" >"$out/recipe"
 fi
 make_tools
-make_image
-echo "$recipe" >"$out/recipe"
+for debian; do make_image "$debian"; done

@@ -6,32 +6,37 @@ readonly boot_modules=(virtio_pci virtio_blk ext4)
 # Drivers for hardware that QEMU does not have. They make up half of the size.
 readonly unused_drivers=(gpu media net/wireless net/ethernet infiniband scsi staging isdn usb iio hwmon)
 
-# Puts the kernel of suite $2 into kernel-$1 and its modules below the root directory $3.
+# Puts the kernel of suite $1 into the directory $3, and its modules below the root directory $2.
 make_kernel() {
-    local kind=$1 suite=$2 dir=$3 apt=$work/apt-$1 unpacked=$work/unpacked-$1 version driver
+    local suite=$1 dir=$2 to=$3 apt=$work/apt-$1 unpacked=$work/unpacked-$1 version driver deb modules
     local -a excluded=(--exclude='*/kernel/sound')
     for driver in "${unused_drivers[@]}"; do excluded+=(--exclude="*/kernel/drivers/$driver"); done
     write_apt_config "$apt" "$suite"
     fetch_kernel "$apt"
-    mkdir -p "$unpacked" "$out/kernel-$kind" "$dir/usr/lib/modules"
-    dpkg-deb --fsys-tarfile "$apt"/linux-image-*.deb | tar -x -C "$unpacked" "${excluded[@]}"
-    version=$(basename "$unpacked"/boot/vmlinuz-*)
-    version=${version#vmlinuz-}
-    mv "$unpacked"/{,usr/}lib/modules/"$version" "$dir/usr/lib/modules/" 2>/dev/null || true
+    mkdir -p "$unpacked" "$to" "$dir/usr/lib/modules"
+    for deb in "$apt"/*.deb; do
+        dpkg-deb --fsys-tarfile "$deb" | tar -x -C "$unpacked" "${excluded[@]}"
+    done
+
+    # Older packages use /lib and /boot. Newer ones have the kernel beside its modules, in /usr/lib.
+    modules=$(find "$unpacked" -type d -regex '.*/lib/modules/[0-9][^/]*')
+    version=${modules##*/}
+    cp "$(find "$unpacked" -type f -name 'vmlinuz*' -print -quit)" "$to/vmlinuz"
+    mv "$modules" "$dir/usr/lib/modules/"
     chroot "$dir" depmod "$version"
-    make_initrd "$dir" "$version" "$out/kernel-$kind/initrd"
-    cp "$unpacked/boot/vmlinuz-$version" "$out/kernel-$kind/vmlinuz"
-    echo "$version" >"$out/kernel-$kind/version"
+    make_initrd "$dir" "$version" "$to/initrd"
+    echo "$version" >"$to/version"
 }
 
-# Downloads the kernel package that the suite's metapackage depends on, without dependencies: it is only unpacked.
+# Downloads the kernel that the suite's metapackage depends on, without other dependencies: it is only unpacked.
+# Newer kernels are split into several packages, each with the version in its name.
 fetch_kernel() {
-    local apt=$1 package
+    local apt=$1
     (
         export APT_CONFIG=$apt/apt.conf
         apt-get -qq update
-        package=$(apt-cache depends linux-image-amd64 | awk '$1 == "Depends:" && !found { print $2; found = 1 }')
-        cd "$apt" && apt-get -qq download "$package"
+        cd "$apt" && apt-cache depends --recurse --important linux-image-amd64 |
+            grep -E '^linux-[a-z]+-[0-9]' | xargs apt-get -qq download
     ) >"$apt/apt.log" 2>&1 || { tail -n 2 "$apt/apt.log" >&2; return 1; }
 }
 

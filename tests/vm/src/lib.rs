@@ -1,5 +1,5 @@
-//! Tests Dray on full virtual machines: QEMU without KVM, Debian's stock kernel (soft-dirty bits,
-//! cgroup v2 only) and systemd, connected by an Ethernet switch in this process.
+//! Tests Dray on full virtual machines: QEMU without KVM, and Debian 12 or 13 with its stock
+//! kernel, cgroup v2 only and systemd, connected by an Ethernet switch in this process.
 //!
 //! - [`payload`] builds the installation disk, [`machine`] boots and powers off VMs, and [`guest`]
 //!   runs commands in them.

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 
 use crate::guest::Guest;
 use crate::switch::NicSockets;
@@ -18,12 +19,42 @@ pub const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 /// it for seconds.
 const ICOUNT: &str = "shift=1,sleep=on";
 
+/// The release of Debian that the VMs run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Debian {
+    /// Debian 12, with Linux 6.1
+    #[value(name = "12")]
+    Bookworm,
+    /// Debian 13, with Linux 6.12
+    #[value(name = "13")]
+    Trixie,
+}
+
+impl Debian {
+    /// Returns the major version, as in `/etc/os-release`.
+    #[must_use]
+    pub fn version(self) -> u8 {
+        match self {
+            Debian::Bookworm => 12,
+            Debian::Trixie => 13,
+        }
+    }
+
+    /// Returns the best dirty page tracking of the release's stock kernel.
+    pub(crate) fn dirty_tracking(self) -> &'static str {
+        match self {
+            Debian::Bookworm => "softDirty",
+            Debian::Trixie => "writeProtect",
+        }
+    }
+}
+
 /// A kernel that the VM image can boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kernel {
-    /// Debian 12's stock kernel.
+    /// The release's stock kernel.
     Stable,
-    /// A newer kernel from Debian backports.
+    /// A newer kernel from the release's backports.
     Backports,
 }
 
@@ -47,7 +78,9 @@ impl Kernel {
 /// Host paths of the VMs' images and runtime files.
 #[derive(Debug, Clone)]
 pub struct VmPaths {
-    /// Output directory of `tests/vm/image/build.sh`.
+    /// Output directory of `tests/vm/image/build.sh`, with the launchers of QEMU.
+    pub tools: PathBuf,
+    /// Directory with the root disk and the kernels of one release of Debian.
     pub images: PathBuf,
     /// The read-only disk image with the files to install.
     pub payload: PathBuf,
@@ -87,7 +120,7 @@ impl Machine {
             past_cpu_time: Duration::ZERO,
         };
 
-        let made = Command::new(paths.images.join("qemu-img"))
+        let made = Command::new(paths.tools.join("qemu-img"))
             .args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"])
             .arg(paths.images.join("base.img"))
             .arg(machine.file("disk"))
@@ -130,7 +163,7 @@ impl Machine {
         // QEMU must die with this process. The parent-death signal is tied to the spawning thread,
         // which is the main thread.
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL"]).arg(self.paths.images.join("qemu"));
+        command.args(["--pdeathsig", "KILL"]).arg(self.paths.tools.join("qemu"));
         command.args(self.arguments(kernel));
         command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console);
         self.qemu = Some(command.spawn().context("failed to start QEMU")?);

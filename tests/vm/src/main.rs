@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use dray_vm::cluster::VmCluster;
 use dray_vm::counter;
-use dray_vm::machine::{VmPaths, VmSpec};
+use dray_vm::machine::{Debian, VmPaths, VmSpec};
 use dray_vm::payload::{self, PayloadContents, TestBinary};
 use dray_vm::steps::{self, TestStep, VmTestEnv, kernel};
 
@@ -27,6 +27,9 @@ enum Command {
         /// Test tier: a single VM, or a cluster of three with or without a client
         #[arg(value_enum)]
         tier: Tier,
+        /// Release of Debian that the VMs run
+        #[arg(long, value_enum, value_name = "RELEASE", default_value = "12")]
+        debian: Debian,
         /// Root directory of the repository
         #[arg(long, value_name = "DIR")]
         repository: PathBuf,
@@ -103,8 +106,8 @@ impl Tier {
 
 fn main() -> Result<()> {
     match Arguments::parse().command {
-        Command::Run { tier, repository, tests, only, hold } => {
-            run(tier, &repository, tests.as_deref(), &only, hold)
+        Command::Run { tier, debian, repository, tests, only, hold } => {
+            run(tier, debian, &repository, tests.as_deref(), &only, hold)
         }
         Command::Count { address, stop, tally } => counter::count(address, &stop, &tally),
     }
@@ -113,6 +116,7 @@ fn main() -> Result<()> {
 /// Runs a tier's steps. A failed step doesn't prevent the later ones from running.
 fn run(
     tier: Tier,
+    debian: Debian,
     repository: &Path,
     tests: Option<&Path>,
     only: &[String],
@@ -123,7 +127,7 @@ fn run(
         .prefix("dray-vm-")
         .tempdir()
         .context("failed to create a temporary directory")?;
-    let mut lab = prepare(tier.size(), repository, tests, dir.path())?;
+    let mut lab = prepare(tier.size(), debian, repository, tests, dir.path())?;
     let machines = lab.cluster.machines.len();
     println!(
         "vm: {machines} machines are up ({})",
@@ -178,14 +182,25 @@ fn format_times(time: Duration, used: Duration) -> String {
     format!("{:.0} s, {:.0} s of CPU", time.as_secs_f32(), used.as_secs_f32())
 }
 
-fn prepare(size: VmSpec, repository: &Path, tests: Option<&Path>, run: &Path) -> Result<VmTestEnv> {
+fn prepare(
+    size: VmSpec,
+    debian: Debian,
+    repository: &Path,
+    tests: Option<&Path>,
+    run: &Path,
+) -> Result<VmTestEnv> {
     let own = std::env::current_exe().context("failed to find the current executable")?;
     let programs =
         own.parent().context("path of the current executable has no parent directory")?.to_owned();
     let tests = tests.map_or_else(|| Ok(Vec::new()), built_tests)?;
-    let images = repository.join("target/vm");
-    let paths =
-        VmPaths { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
+    let tools = repository.join("target/vm");
+    let images = tools.join(format!("debian-{}", debian.version()));
+    let paths = VmPaths {
+        tools,
+        images: images.clone(),
+        payload: run.join("payload"),
+        run: run.to_owned(),
+    };
 
     let contents = PayloadContents {
         repository: repository.to_owned(),
@@ -195,7 +210,7 @@ fn prepare(size: VmSpec, repository: &Path, tests: Option<&Path>, run: &Path) ->
     };
     payload::build(&contents, &paths.payload)?;
     let cluster = VmCluster::boot(&paths, size)?;
-    Ok(VmTestEnv { cluster, tests, images, repository: repository.to_owned() })
+    Ok(VmTestEnv { cluster, tests, debian, images, repository: repository.to_owned() })
 }
 
 fn built_tests(messages: &Path) -> Result<Vec<TestBinary>> {

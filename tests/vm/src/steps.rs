@@ -18,6 +18,7 @@ use dray_e2e::view::Migration;
 
 use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
 use crate::counter::GuestCounter;
+use crate::machine::Debian;
 use crate::payload::{MOUNT, TestBinary};
 
 /// The environment that all test steps share.
@@ -27,7 +28,9 @@ pub struct VmTestEnv {
     pub cluster: VmCluster,
     /// The kernel-facing test binaries to run in a VM.
     pub tests: Vec<TestBinary>,
-    /// Directory with the VM images.
+    /// The release of Debian that the VMs run.
+    pub debian: Debian,
+    /// Directory with the VM images of that release.
     pub images: std::path::PathBuf,
     /// Root directory of the repository that everything was built in.
     pub repository: std::path::PathBuf,
@@ -49,7 +52,7 @@ pub const STEPS: [TestStep; 17] = [
     TestStep { name: "an image is imported and Redis runs", run: starts_redis },
     TestStep { name: "a package upgrade keeps a client connected", run: upgrade::upgrades },
     TestStep {
-        name: "Redis migrates back and forth under load, with soft-dirty bits",
+        name: "Redis migrates back and forth under load, with the kernel's dirty page tracking",
         run: migrates_back_and_forth,
     },
     TestStep {
@@ -173,7 +176,7 @@ fn migrates_back_and_forth(lab: &mut VmTestEnv) -> Result<String> {
     let back = cluster.migrate(TASK, &task.node)?;
     let tally = counter.stop()?;
     for migration in [&there, &back] {
-        check_precopy(migration).with_context(|| migration.name.clone())?;
+        check_precopy(migration, lab.debian).with_context(|| migration.name.clone())?;
     }
 
     Ok(format!(
@@ -220,13 +223,14 @@ fn drains(lab: &mut VmTestEnv) -> Result<String> {
     Ok(format!("{TASK} migrated from {} to {}", before.node, after.node))
 }
 
-/// Checks that a migration pre-copied most memory using soft-dirty bits, the only tracking that the
-/// older kernel supports.
-pub(crate) fn check_precopy(migration: &Migration) -> Result<()> {
+/// Checks that a migration pre-copied most memory using the best tracking that the stock kernel
+/// supports.
+pub(crate) fn check_precopy(migration: &Migration, debian: Debian) -> Result<()> {
     let Migration { params, rounds, memory_bytes, frozen_bytes, .. } = migration;
+    let expected = debian.dirty_tracking();
     ensure!(
-        params.dirty_tracking == "softDirty",
-        "expected softDirty page tracking, got {}",
+        params.dirty_tracking == expected,
+        "expected {expected} page tracking, got {}",
         params.dirty_tracking
     );
 

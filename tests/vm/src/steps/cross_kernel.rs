@@ -5,12 +5,12 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::cluster::{SHORT_TIMEOUT, VmCluster};
 use crate::counter::GuestCounter;
-use crate::machine::Kernel;
+use crate::machine::{Debian, Kernel};
 use crate::steps::{
     TASK, VmTestEnv, check_precopy, client_summary, migration_summary, only_runs_on, redis_address,
 };
 
-/// The VM with the newer kernel. `OLD_KERNEL_NODE` runs Debian 12's stock kernel.
+/// The VM with the newer kernel. `OLD_KERNEL_NODE` runs Debian's stock kernel.
 const NEW_KERNEL_NODE: &str = "machine-3";
 const OLD_KERNEL_NODE: &str = "machine-1";
 const SLOW_CLOCK_ATTEMPTS: u32 = 5;
@@ -27,9 +27,9 @@ pub(crate) fn migrates_across_kernels(lab: &mut VmTestEnv) -> Result<String> {
     let task = cluster.await_running(TASK, None)?;
     let counter = GuestCounter::start(cluster.guest(2)?, redis_address(task.ip))?;
     let forth = cluster.migrate(TASK, NEW_KERNEL_NODE)?;
-    check_precopy(&forth).context("migration to the newer kernel")?;
+    check_precopy(&forth, lab.debian).context("migration to the newer kernel")?;
 
-    let back = migrate_to_older_kernel(cluster, &release)?;
+    let back = migrate_to_older_kernel(cluster, lab.debian, &release)?;
     let tally = counter.stop()?;
     Ok(format!(
         "to {release}: {}; back: {back}; {}",
@@ -98,7 +98,7 @@ fn ensure_newer_kernel(lab: &mut VmTestEnv) -> Result<String> {
 
 /// Checks that the dry run warns about the older kernel, then migrates the task using only features
 /// that both kernels have.
-fn migrate_to_older_kernel(cluster: &VmCluster, release: &str) -> Result<String> {
+fn migrate_to_older_kernel(cluster: &VmCluster, debian: Debian, release: &str) -> Result<String> {
     let older = cluster.guest(1)?.run("uname -r", SHORT_TIMEOUT)?;
     let warning =
         format!("the target's kernel {} is older than the source's {release}", older.trim());
@@ -113,7 +113,7 @@ fn migrate_to_older_kernel(cluster: &VmCluster, release: &str) -> Result<String>
     let after = cluster.await_running(TASK, Some(OLD_KERNEL_NODE))?;
     ensure!(after.restarts == before.restarts, "task was restarted by the migration");
     only_runs_on(cluster, &[OLD_KERNEL_NODE])?;
-    check_precopy(&migration).context("migration to the older kernel")?;
+    check_precopy(&migration, debian).context("migration to the older kernel")?;
 
     Ok(migration_summary(&migration))
 }

@@ -12,7 +12,7 @@ use crate::machine::Kernel;
 use crate::payload::{MOUNT, TestBinary};
 use crate::steps::{TestStep, VmTestEnv};
 
-/// Name of the step that checks the VM's kernel, init system and cgroup version.
+/// Name of the step that checks the VM's release, kernel, init system and cgroup version.
 pub(crate) const ENVIRONMENT_STEP: &str =
     "the VM runs Debian's stock kernel, systemd and cgroup v2 only";
 
@@ -56,6 +56,10 @@ pub(crate) fn check_environment(lab: &mut VmTestEnv) -> Result<String> {
         "machine runs unexpected kernel {release}"
     );
 
+    let debian = lab.debian.version();
+    let found = guest.run(". /etc/os-release && echo $VERSION_ID", SHORT_TIMEOUT)?;
+    ensure!(found.trim() == debian.to_string(), "expected Debian {debian}, found {found}");
+
     let layout = guest.run(
         "stat -f -c %T /sys/fs/cgroup; cat /proc/1/comm; grep -c cgroup /proc/mounts",
         SHORT_TIMEOUT,
@@ -65,7 +69,7 @@ pub(crate) fn check_environment(lab: &mut VmTestEnv) -> Result<String> {
         "expected systemd and a single cgroup v2 mount, found: {layout}"
     );
 
-    Ok(format!("Linux {}", release.trim()))
+    Ok(format!("Debian {debian}, Linux {}", release.trim()))
 }
 
 fn check_host_setup(lab: &mut VmTestEnv) -> Result<String> {
