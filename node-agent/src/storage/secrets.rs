@@ -8,6 +8,7 @@
 
 mod store;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,16 +102,25 @@ impl Secrets {
     /// scheduler assigns. Runs for the lifetime of the agent.
     pub(crate) async fn run_updater(self) {
         let mut changes = self.node.watch_assignment();
+        let mut failing = BTreeSet::new();
         loop {
             let assignment = self.node.assignment();
+            let failed_before = std::mem::take(&mut failing);
             // Skip tasks being migrated or checkpointed, because CRIU checks the sizes of open
             // files on restore.
             for task in
                 assignment.tasks.values().filter(|task| !is_in_transfer(&assignment, &task.task))
             {
-                if let Err(error) = self.update(task).await {
-                    tracing::warn!(task = %task.task, "failed to update secret files: {error:#}");
+                let Err(error) = self.update(task).await else { continue };
+
+                // Only the first of a series of failures becomes an event.
+                let message = format!("failed to update secret files, will retry: {error:#}");
+                if failed_before.contains(&task.instance()) {
+                    tracing::warn!(task = %task.task, "{message}");
+                } else {
+                    self.node.warn(Some(&task.task), "FileUpdateFailed", message);
                 }
+                failing.insert(task.instance());
             }
 
             if let Ok(Err(_closed)) = timeout(UPDATE_CHECK_INTERVAL, changes.changed()).await {

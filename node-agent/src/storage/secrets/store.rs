@@ -10,11 +10,14 @@
 //!
 //! `directories` is a second tmpfs, because CRIU can't dump an inotify watch on a bind-mounted file
 //! if the container also mounts a directory from the same tmpfs.
+//!
+//! A container owns its files, so it can take leases on them (`F_SETLEASE`). Opening such a file
+//! waits for the holder, by default for 45 s, unless it is done with `O_NONBLOCK`.
 
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -179,7 +182,8 @@ impl Writer<'_> {
     }
 
     fn overwrite(&self, path: &Path, value: &[u8]) -> io::Result<()> {
-        let mut open = fs::File::options().write(true).create(true).truncate(false).open(path)?;
+        let mut open =
+            open_without_waiting(File::options().write(true).create(true).truncate(false), path)?;
         self.set_owner_and_mode(path, self.file.mode)?;
         open.write_all(value)?;
         open.set_len(value.len() as u64)?;
@@ -192,6 +196,93 @@ impl Writer<'_> {
     }
 }
 
+/// Whether a file is known to contain `value`. False if it can't be read.
 fn has_content(path: &Path, value: &[u8]) -> bool {
-    fs::read(path).is_ok_and(|present| present == value)
+    let Ok(mut file) = open_without_waiting(File::options().read(true), path) else { return false };
+    let mut present = Vec::new();
+    file.read_to_end(&mut present).is_ok() && present == value
+}
+
+/// Opens a file, or fails if a lease is in the way. The kernel then asks the holder to release the
+/// lease, and revokes it after `fs.lease-break-time`.
+fn open_without_waiting(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    match options.custom_flags(libc::O_NONBLOCK).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::Error::new(
+            io::ErrorKind::WouldBlock,
+            "the task holds a lease on the file; have the application release it (F_SETLEASE)",
+        )),
+        opened => opened,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+    use std::process::{Command, Stdio};
+
+    use dray_model::secret::{OnChange, SecretKind};
+
+    use super::*;
+
+    /// Writes a config with the single key `k` to `path`.
+    fn write(reference: &str, value: &str, path: &Path) -> io::Result<()> {
+        let owner = path.parent().unwrap().metadata().unwrap();
+        let file = SecretFile {
+            path: "/k".into(),
+            source: SecretRef::new(SecretKind::Config, reference),
+            mode: 0o644,
+            uid: owner.uid(),
+            gid: owner.gid(),
+            on_change: OnChange::Update,
+        };
+        let entries = [("k".to_owned(), value.to_owned().into())].into();
+        let content = SecretContent { entries, changed_ms: 0 };
+        Writer { file: &file, content: &content, root_id: 0 }.write(path)
+    }
+
+    /// Runs `work` while another process holds a write lease on a file, and ignores the kernel's
+    /// request to release it.
+    fn while_leased<T>(path: &Path, work: impl FnOnce() -> T) -> T {
+        // 1024 is `F_SETLEASE`, and 1 `F_WRLCK`. It fails while a child that another test has just
+        // forked still has the file open. The holder closes its output once it is ready.
+        let script = "$SIG{IO} = 'IGNORE'; open F, '<', shift or die $!; \
+                      fcntl(F, 1024, 1) and last or sleep 1 for 1..5; close STDOUT; sleep 600";
+        let mut perl = Command::new("perl");
+        let mut holder =
+            perl.args(["-e", script]).arg(path).stdout(Stdio::piped()).spawn().unwrap();
+        io::read_to_string(holder.stdout.take().unwrap()).unwrap();
+
+        let result = work();
+        holder.kill().unwrap();
+        holder.wait().unwrap();
+        result
+    }
+
+    #[test]
+    fn leased_file_is_updated_only_after_its_release() {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let path = dir.path().join("0");
+        write("site/k", "old", &path).unwrap();
+
+        let refused = while_leased(&path, || write("site/k", "new", &path));
+        assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(fs::read_to_string(&path).unwrap(), "old");
+
+        write("site/k", "new", &path).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "new");
+    }
+
+    #[test]
+    fn leased_file_in_a_directory_is_replaced_without_waiting() {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let path = dir.path().join("0");
+        write("site", "old", &path).unwrap();
+
+        let key = path.join("k");
+        let (is_read, written) =
+            while_leased(&key, || (has_content(&key, b"old"), write("site", "new", &path)));
+        assert!(!is_read, "waited for the lease");
+        written.unwrap();
+        assert_eq!(fs::read_to_string(key).unwrap(), "new");
+    }
 }
