@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
 
 use dray_process::bounded;
 use dray_process::maps::map_files_path;
@@ -133,7 +134,10 @@ impl Segment {
     /// Opens the shared memory segment through `/proc/PID/map_files`, and returns it with its size
     /// in pages.
     fn open(&self) -> io::Result<(File, usize)> {
-        let file = File::open(map_files_path(self.pid, self.span))?;
+        // A running process may have mapped another file there by now. Without O_NONBLOCK, a lease
+        // on that file would block the call.
+        let path = map_files_path(self.pid, self.span);
+        let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         let pages = bytes_to_pages(file.metadata()?.len().next_multiple_of(PAGE_BYTES));
         Ok((file, pages))
     }
@@ -162,5 +166,39 @@ impl Segment {
     fn addresses(&self, offsets: &Ranges) -> Ranges {
         let start = self.span.start;
         offsets.iter().map(|span| Span::new(start + span.start, start + span.end)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    /// Runs only as root, because nobody else may follow the links in `map_files`.
+    #[test]
+    fn lease_on_a_file_that_has_replaced_a_segment_is_not_waited_for() {
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+
+        // 1024 is `F_SETLEASE`, and 1 `F_WRLCK`. System call 9 is mmap(2), here with `PROT_READ`
+        // and `MAP_SHARED`.
+        let script = "$SIG{IO} = 'IGNORE'; fcntl(STDIN, 1024, 1) or die $!; \
+                      print syscall(9, 0, 4096, 1, 1, 0, 0); close STDOUT; sleep 600";
+        let file = tempfile::tempfile_in("/dev/shm").unwrap();
+        let mut perl = Command::new("perl");
+        perl.args(["-e", script]).stdin(file).stdout(Stdio::piped());
+        let mut holder = perl.spawn().unwrap();
+        let address = io::read_to_string(holder.stdout.take().unwrap()).unwrap();
+        let start: u64 = address.parse().unwrap();
+
+        let pid = holder.id().cast_signed();
+        let span = Span::new(start, start + PAGE_BYTES);
+        let opened = Segment { pid, span, sums: FileChecksums::default() }.open();
+        holder.kill().unwrap();
+        holder.wait().unwrap();
+
+        assert_eq!(opened.unwrap_err().kind(), io::ErrorKind::WouldBlock);
     }
 }
