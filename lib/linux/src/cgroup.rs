@@ -35,6 +35,15 @@ pub fn remove(top: &Path) -> io::Result<()> {
     remove_at(CWD, &CString::new(top.as_os_str().as_bytes())?)
 }
 
+/// Opens a control file for reading. A container owns the files of the cgroups that are delegated
+/// to it, and older kernels let it take leases on them, for which a plain open(2) would wait.
+///
+/// # Errors
+/// Fails like open(2), with [`io::ErrorKind::WouldBlock`] if the file has a write lease.
+pub fn open_control_file(path: &Path) -> io::Result<File> {
+    open_control_file_at(CWD, path)
+}
+
 /// Whether the error means that the cgroup no longer exists. The kernel returns `ENODEV` if it was
 /// removed while the file was open or being opened.
 pub fn is_gone(cause: &io::Error) -> bool {
@@ -81,13 +90,12 @@ fn open_dir(parent: impl AsFd, name: impl rustix::path::Arg) -> io::Result<Owned
     Ok(openat(parent, name, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
+fn open_control_file_at(dir: impl AsFd, name: impl rustix::path::Arg) -> io::Result<File> {
+    Ok(File::from(openat(dir, name, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?))
+}
+
 fn members(dir: &OwnedFd) -> io::Result<Vec<i32>> {
-    match io::read_to_string(File::from(openat(
-        dir,
-        "cgroup.procs",
-        OFlags::CLOEXEC,
-        Mode::empty(),
-    )?)) {
+    match io::read_to_string(open_control_file_at(dir, "cgroup.procs")?) {
         // The processes of a threaded cgroup are listed in its parent.
         Err(cause) if cause.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(Vec::new()),
         text => Ok(text?.lines().filter_map(|line| line.parse().ok()).collect()),
@@ -124,10 +132,41 @@ pub fn parse_memory_limit(text: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::{Command, Stdio};
     use std::sync::Barrier;
     use std::{fs, thread};
 
     use super::*;
+
+    /// Runs `work` while another process holds a write lease on a file, and ignores the kernel's
+    /// request to release it.
+    fn while_leased<T>(path: &Path, work: impl FnOnce() -> T) -> T {
+        // 1024 is `F_SETLEASE`, and 1 `F_WRLCK`. It fails while a child that another test has just
+        // forked still has the file open. The holder closes its output once it is ready.
+        let script = "$SIG{IO} = 'IGNORE'; open F, '<', shift or die $!; \
+                      fcntl(F, 1024, 1) and last or sleep 1 for 1..5; close STDOUT; sleep 600";
+        let mut perl = Command::new("perl");
+        let mut holder =
+            perl.args(["-e", script]).arg(path).stdout(Stdio::piped()).spawn().unwrap();
+        io::read_to_string(holder.stdout.take().unwrap()).unwrap();
+
+        let result = work();
+        holder.kill().unwrap();
+        holder.wait().unwrap();
+        result
+    }
+
+    #[test]
+    fn lease_on_a_control_file_is_not_waited_for() {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let procs = dir.path().join("cgroup.procs");
+        fs::write(&procs, "1\n").unwrap();
+
+        let (listed, opened) =
+            while_leased(&procs, || (processes(dir.path()), open_control_file(&procs)));
+        assert_eq!(listed.unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(opened.unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    }
 
     #[test]
     fn concurrent_removals_all_succeed() {

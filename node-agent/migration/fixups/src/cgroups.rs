@@ -104,7 +104,7 @@ fn changed_setting(cgroups: &[(PathBuf, Vec<i32>)]) -> Option<PathBuf> {
     for (dir, _) in cgroups.iter().skip(1) {
         for (name, value) in FIXED {
             let file = dir.join(name);
-            let is_changed = match fs::read_to_string(&file) {
+            let is_changed = match read_control_file(&file) {
                 Ok(text) => text.trim() != value,
                 Err(cause) => !cgroup::is_gone(&cause),
             };
@@ -240,12 +240,12 @@ impl CgroupTree {
 fn read_subgroup(top: &Path, dir: &Path, pids: Vec<i32>, root: u32) -> io::Result<Subgroup> {
     let path = dir.strip_prefix(top).map_err(io::Error::other)?.to_owned();
     let is_top = dir == top;
-    let controllers = fs::read_to_string(dir.join("cgroup.subtree_control"))?;
+    let controllers = read_control_file(&dir.join("cgroup.subtree_control"))?;
 
     Ok(Subgroup {
         path,
         controllers: controllers.split_whitespace().map(str::to_owned).collect(),
-        settings: if is_top { BTreeMap::new() } else { settings(dir) },
+        settings: if is_top { BTreeMap::new() } else { settings(dir)? },
         owners: if is_top { BTreeMap::new() } else { owners(dir, root)? },
         attributes: attributes(dir)?,
         processes: pids.into_iter().filter_map(|pid| container_pid(pid).ok()?).collect(),
@@ -324,13 +324,23 @@ fn arm_pressure_files(pid: i32) -> io::Result<()> {
     Ok(())
 }
 
-fn settings(dir: &Path) -> BTreeMap<String, String> {
-    let changed = |(name, default): (&str, &str)| {
-        // The file exists only if its controller is enabled.
-        let value = fs::read_to_string(dir.join(name)).ok()?;
-        (value.trim() != default).then(|| (name.to_owned(), value))
-    };
-    SETTINGS.into_iter().filter_map(changed).collect()
+fn settings(dir: &Path) -> io::Result<BTreeMap<String, String>> {
+    let mut changed = BTreeMap::new();
+    for (name, default) in SETTINGS {
+        let value = match read_control_file(&dir.join(name)) {
+            // The file exists only if its controller is enabled.
+            Err(cause) if cgroup::is_gone(&cause) => continue,
+            read => read?,
+        };
+        if value.trim() != default {
+            changed.insert(name.to_owned(), value);
+        }
+    }
+    Ok(changed)
+}
+
+fn read_control_file(path: &Path) -> io::Result<String> {
+    io::read_to_string(cgroup::open_control_file(path)?)
 }
 
 fn owners(dir: &Path, root: u32) -> io::Result<BTreeMap<String, [u32; 2]>> {

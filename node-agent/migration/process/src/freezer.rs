@@ -147,8 +147,8 @@ impl Freezer {
     }
 
     fn lock(&self, how: FlockArg) -> io::Result<Flock<File>> {
-        Flock::lock(File::open(self.dir().join("cgroup.procs"))?, how)
-            .map_err(|(_, errno)| errno.into())
+        let file = dray_linux::cgroup::open_control_file(&self.dir().join("cgroup.procs"))?;
+        Flock::lock(file, how).map_err(|(_, errno)| errno.into())
     }
 
     /// Thaws the cgroup, resuming all its threads. Idempotent.

@@ -124,7 +124,14 @@ impl Cgroup {
     /// escape.
     pub(crate) fn kill_each(&self) -> Result<(), CgroupError> {
         let freezer = self.require_hierarchy(Controller::Freezer)?;
-        for pid in self.pids()? {
+        // With a lease, a container can keep its delegated v2 cgroups from being listed. A v1
+        // freezer is never delegated, and has the same processes.
+        let pids = match self.pids() {
+            Ok(pids) => pids,
+            Err(_) if freezer.version == CgroupVersion::V1 => self.freezer()?.pids()?,
+            Err(error) => return Err(error),
+        };
+        for pid in pids {
             // The process may have exited already, which is fine.
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
@@ -250,5 +257,39 @@ pub(super) fn read_existing(path: &Path) -> Result<String, CgroupError> {
     match File::open(path).and_then(|file| file.take(u64::MAX).read_to_string(&mut text)) {
         Err(cause) if is_gone(&cause) => Ok(String::new()),
         read => Ok(read.map(|_| text).path_context("read", path)?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+    use std::process::Command;
+
+    use super::*;
+    use crate::cgroup::Hierarchy;
+
+    #[test]
+    fn processes_are_killed_although_the_v2_cgroup_cannot_be_listed() {
+        let v1 = tempfile::tempdir().unwrap();
+        let v2 = tempfile::tempdir().unwrap();
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        fs::write(v1.path().join("freezer.state"), "THAWED").unwrap();
+        fs::write(v1.path().join("cgroup.procs"), child.id().to_string()).unwrap();
+        // Like a file with a lease, a directory can't be read.
+        fs::create_dir(v2.path().join("cgroup.procs")).unwrap();
+
+        let hierarchy = |version, controllers, dir: &Path| Hierarchy {
+            version,
+            controllers,
+            mount_point: dir.to_owned(),
+            dir: dir.to_owned(),
+        };
+        let hierarchies = vec![
+            hierarchy(CgroupVersion::V1, vec![Controller::Freezer], v1.path()),
+            hierarchy(CgroupVersion::V2, Vec::new(), v2.path()),
+        ];
+        let killed = Cgroup { hierarchies }.kill_all();
+
+        assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL), "{killed:?}");
     }
 }
