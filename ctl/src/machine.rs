@@ -1,6 +1,7 @@
 //! Checks, installs and removes Dray on a machine, which is this one or one that ssh reaches. Every
 //! step can be repeated. [`setup`] has the steps that only the machine itself can take.
 
+mod keyring;
 mod packages;
 pub(crate) mod settings;
 pub(crate) mod setup;
@@ -217,8 +218,10 @@ impl Machine {
         );
 
         let keyring = flags.keyring.clone().or_else(|| variable("DRAY_KEYRING").map(PathBuf::from));
-        let files = read_packages(&dir, &self.architecture, keyring.as_deref())?;
-        if keyring.is_none() {
+        let packages = read_packages(&dir, &self.architecture, keyring.as_deref())?;
+        if let Some(signer) = &packages.signer {
+            out.note(format!("the packages in {} are signed by the key {signer}", dir.display()));
+        } else {
             out.warning(format!(
                 "the packages in {} aren't signed, so they are trusted as your own build",
                 dir.display()
@@ -229,7 +232,7 @@ impl Machine {
             install() { apt-get -qq --yes -o DPkg::Lock::Timeout=120 \
                 --no-install-recommends install ./*.deb >&2; }
             install 2>/dev/null || { dpkg --configure -a >&2; apt-get -qq update >&2; install; }";
-        let installing = self.shell.run_with_files(script, files);
+        let installing = self.shell.run_with_files(script, packages.files);
         step(out, format!("installing the packages on {self}"), installing).await.map(drop)
     }
 

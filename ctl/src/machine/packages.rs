@@ -8,23 +8,36 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ring::digest::{SHA256, digest};
+
+use super::keyring::decode_key;
 
 /// The Debian packages, each before those that it depends on.
 pub(super) const PACKAGES: [&str; 3] = ["dray", "dray-criu", "clusterctl"];
 const CHECKSUMS: &str = "SHA256SUMS";
 const SIGNATURE: &str = "SHA256SUMS.asc";
-const KEY_BLOCK_START: &str = "-----BEGIN PGP PUBLIC KEY BLOCK-----";
 
-/// Returns a file name and the contents of each package. With a `keyring`, one of its keys must
-/// have signed them. Without one, they must be unsigned.
+/// The packages of `--packages`, after their verification.
+pub(super) struct Packages {
+    /// A file name and the contents of each package.
+    pub(super) files: Vec<(String, Vec<u8>)>,
+    /// The fingerprint of the primary key that has signed the packages, unless they are unsigned.
+    pub(super) signer: Option<String>,
+}
+
+/// Reads the packages in `dir`. With a `keyring`, its key must have signed them. Without one, they
+/// must be unsigned.
 pub(super) fn read_packages(
     dir: &Path,
     architecture: &str,
     keyring: Option<&Path>,
-) -> Result<Vec<(String, Vec<u8>)>> {
-    let checksums = read_checksums(dir, keyring)?;
+) -> Result<Packages> {
+    let (checksums, signer) = if let Some(keyring) = keyring {
+        let (checksums, signer) = read_signed_checksums(dir, keyring)?;
+        (Some(checksums), Some(signer))
+    } else {
+        (read_unsigned_checksums(dir)?, None)
+    };
 
     let mut files = Vec::new();
     for package in PACKAGES {
@@ -41,41 +54,48 @@ pub(super) fn read_packages(
         files.push((format!("{package}.deb"), bytes));
     }
 
-    Ok(files)
+    Ok(Packages { files, signer })
 }
 
-/// Returns `None` for unsigned packages that come without checksums.
-fn read_checksums(dir: &Path, keyring: Option<&Path>) -> Result<Option<Vec<u8>>> {
-    let path = dir.join(CHECKSUMS);
-    let signature = dir.join(SIGNATURE);
-    let Some(keyring) = keyring else {
-        ensure!(
-            !signature.exists(),
-            "the packages in {} are signed; add --keyring FILE, with the public key that you trust",
-            dir.display()
-        );
-        return if path.exists() { read(&path).map(Some) } else { Ok(None) };
-    };
+/// Returns `None` for packages that come without checksums.
+fn read_unsigned_checksums(dir: &Path) -> Result<Option<Vec<u8>>> {
+    ensure!(
+        !dir.join(SIGNATURE).exists(),
+        "the packages in {} are signed; add --keyring FILE, with the public key that you trust",
+        dir.display()
+    );
 
+    let path = dir.join(CHECKSUMS);
+    if path.exists() { read(&path).map(Some) } else { Ok(None) }
+}
+
+/// Returns the checksums, and the fingerprint of the primary key that has signed them.
+fn read_signed_checksums(dir: &Path, keyring: &Path) -> Result<(Vec<u8>, String)> {
+    let signature = dir.join(SIGNATURE);
     ensure!(
         signature.exists(),
         "the packages aren't signed: there is no {}. If you built them yourself, leave out \
          --keyring and DRAY_KEYRING",
         signature.display()
     );
-    let checksums = read(&path)?;
-    verify_signature(&checksums, &signature, keyring)?;
+    let checksums = read(&dir.join(CHECKSUMS))?;
+    let signer = verify_signature(&checksums, &signature, keyring)?;
 
-    Ok(Some(checksums))
+    Ok((checksums, signer))
 }
 
-fn verify_signature(signed: &[u8], signature: &Path, keyring: &Path) -> Result<()> {
-    let keys = dearmor(read(keyring)?)
-        .with_context(|| format!("failed to decode the keys in {}", keyring.display()))?;
+/// Returns the fingerprint of the primary key that has made the signature.
+fn verify_signature(signed: &[u8], signature: &Path, keyring: &Path) -> Result<String> {
+    let key = decode_key(&read(keyring)?).with_context(|| {
+        format!(
+            "{} must have exactly one public key, as `gpg --export FINGERPRINT` writes it",
+            keyring.display()
+        )
+    })?;
 
     // gpgv gets a copy, so that it verifies the very bytes that are used afterwards.
     let work = tempfile::tempdir()?;
-    fs::write(work.path().join("keys.gpg"), keys)?;
+    fs::write(work.path().join("keys.gpg"), key)?;
     fs::write(work.path().join(CHECKSUMS), signed)?;
     fs::write(work.path().join(SIGNATURE), read(signature)?)?;
 
@@ -87,7 +107,7 @@ fn verify_signature(signed: &[u8], signature: &Path, keyring: &Path) -> Result<(
         .context("failed to run gpgv (install the package gpgv)")?;
     ensure!(
         output.status.success(),
-        "{} is not a valid signature by a key in {}:\n{}",
+        "{} is not a valid signature by the key in {}:\n{}",
         signature.display(),
         keyring.display(),
         String::from_utf8_lossy(&output.stderr).trim_end()
@@ -102,23 +122,10 @@ fn verify_signature(signed: &[u8], signature: &Path, keyring: &Path) -> Result<(
         keyring.display()
     );
 
-    Ok(())
-}
-
-/// Decodes keys in ASCII armor (RFC 9580, section 6.2), which gpgv can't read. Returns binary keys
-/// as they are.
-fn dearmor(keyring: Vec<u8>) -> Result<Vec<u8>> {
-    let Ok(text) = str::from_utf8(&keyring) else { return Ok(keyring) };
-
-    let mut keys = Vec::new();
-    for block in text.split(KEY_BLOCK_START).skip(1) {
-        // The data follows the headers and a blank line, and ends at a checksum or the last line.
-        let lines = block.lines().skip(1).map(str::trim).skip_while(|line| !line.is_empty());
-        let data: String = lines.take_while(|line| !line.starts_with(['=', '-'])).collect();
-        keys.extend(BASE64_STANDARD.decode(data)?);
-    }
-
-    Ok(keys)
+    // The tenth field is the primary key. The first one is a subkey, if that has signed.
+    let fields = status.lines().find_map(|line| line.strip_prefix("[GNUPG:] VALIDSIG "));
+    let signer = fields.and_then(|fields| fields.split(' ').nth(9));
+    signer.map(str::to_owned).context("gpgv didn't report which key has signed the packages")
 }
 
 /// Whether the output of `sha256sum` has a line for a file with this name and these contents.
@@ -158,7 +165,7 @@ mod tests {
     const DRAY: &str = "dray_1_amd64.deb";
 
     /// Reads packages that `TRUSTED` has signed, after `changes` have replaced or removed files.
-    /// Returns the error, or "accepted".
+    /// Returns the error, or "accepted" and the signer.
     fn outcome(keys: Option<&[u8]>, changes: &[(&str, Option<&str>)]) -> String {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
@@ -178,7 +185,7 @@ mod tests {
 
         let keyring = keys.map(|_| at("keys"));
         match read_packages(dir.path(), "amd64", keyring.as_deref()) {
-            Ok(_) => "accepted".to_owned(),
+            Ok(packages) => format!("accepted {}", packages.signer.unwrap_or_default()),
             Err(error) => format!("{error:#}"),
         }
     }
@@ -191,14 +198,26 @@ mod tests {
 
     #[test]
     fn signed_packages_need_their_key() {
-        let binary = dearmor(TRUSTED.to_vec()).unwrap();
-        let both = [STRANGER, TRUSTED].concat();
-        for keys in [TRUSTED, binary.as_slice(), both.as_slice()] {
-            check(Some(keys), &[], "accepted");
+        let binary = decode_key(TRUSTED).unwrap();
+        for key in [TRUSTED, binary.as_slice()] {
+            check(Some(key), &[], "accepted 441D607E5FE1F454616A7DCB5EA191080AF1F062");
         }
 
         check(Some(STRANGER), &[], "not a valid signature");
         check(None, &[], "add --keyring");
+    }
+
+    #[test]
+    fn key_that_gpg_does_not_show_is_refused() {
+        let hidden = [STRANGER, b" ".as_slice(), TRUSTED].concat();
+        check(Some(hidden.as_slice()), &[], "must have exactly one public key");
+    }
+
+    #[test]
+    fn unlisted_packages_are_refused() {
+        let unlisted = ("dray_2_amd64.deb", Some("dray"));
+        check(Some(TRUSTED), &[unlisted, (DRAY, None)], "doesn't match SHA256SUMS");
+        check(Some(TRUSTED), &[unlisted], "must have one dray_*_amd64.deb, but has 2");
     }
 
     #[test]
