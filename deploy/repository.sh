@@ -26,7 +26,7 @@ release=$(apt-ftparchive -o APT::FTPArchive::Release::Origin=Dray -o APT::FTPArc
 echo "$release" >Release
 
 if [[ -n $url ]]; then
-    printf '%s\n' 'Types: deb' "URIs: $url" 'Suites: ./' 'Signed-By: /etc/apt/keyrings/dray.asc' >dray.sources
+    printf '%s\n' 'Types: deb' "URIs: $url" 'Suites: ./' 'Signed-By: /etc/apt/keyrings/dray.gpg' >dray.sources
 else
     echo "DRAY_REPOSITORY_URL isn't set, so there is no dray.sources" >&2
 fi

@@ -15,6 +15,7 @@ main() {
     make_root
     install_dependencies
     make_releases
+    check_manual_verification
 
     publish unsigned
     refused 'an unsigned repository' 'is not signed' update
@@ -114,10 +115,32 @@ make_releases() {
     index first trusted
     index forged stranger
     index next trusted
-    gpg --quiet --verify "$work"/first/SHA256SUMS{.asc,} 2>/dev/null || fail "SHA256SUMS has a wrong signature"
-    cp "$work/first/dray.asc" "$root/etc/apt/keyrings"
     cp "$work/first/dray.sources" "$root/etc/apt/sources.list.d"
 }
+
+# Runs the commands of docs/install.md, and gives apt the key that they extract.
+check_manual_verification() {
+    local extract verify
+    extract="fingerprint=$(gpg --with-colons --list-keys trusted | awk -F: '/^fpr/ { print $10 }')
+        $(sed -n '/^    keys=/,/^$/p' "$top/docs/install.md")"
+    verify="$(sed -n '/^    verify() {/,/^    }/p' "$top/docs/install.md"); verify ./*.deb"
+
+    refused "a stranger's dray.asc" 'nothing exported' as_user forged "$extract"
+    mkdir "$work/both"
+    cat "$work"/{forged,first}/dray.asc >"$work/both/dray.asc"
+    succeeds 'the extraction of the key' as_user both "$extract"
+    cp "$work/dray.gpg" "$root/etc/apt/keyrings"
+
+    succeeds 'a check by hand' as_user first "$verify"
+    refused "a stranger's SHA256SUMS" 'No public key' as_user forged "$verify"
+    cp -rl "$work/first" "$work/tampered"
+    echo forged >"$work/tampered/unlisted.deb"
+    refused 'an unlisted package' 'unlisted.deb is NOT signed' as_user tampered "$verify"
+    mv "$work/tampered/unlisted.deb" "$work/tampered/${debs[0]}"
+    refused 'a replaced package' 'is NOT signed' as_user tampered "$verify"
+}
+
+as_user() { (cd "$work/$1" && HOME=$work TMPDIR=$work sh -c "$2"); }
 
 # With `copy:`, apt downloads the files as from a server. With `file:`, it would use them in place.
 index() {
