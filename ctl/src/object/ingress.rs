@@ -61,6 +61,10 @@ impl ApiObject for wire::Ingress {
         let rows = self.paths.iter().map(|route| vec![route.path.clone(), target(route)]).collect();
         Ok(head + &section("Routes", &plain(&["PATH", "TARGET"], rows)))
     }
+
+    fn texts_mut(&mut self) -> Vec<&mut String> {
+        self.paths.iter_mut().flat_map(|route| [&mut route.path, &mut route.redirect]).collect()
+    }
 }
 
 fn target(route: &wire::IngressPath) -> String {

@@ -1,12 +1,14 @@
 //! Redacts environment variable values from the contents of a support bundle. Does no I/O.
 //!
-//! Every `env` value in a workload spec is replaced, and all other text is searched for the same
-//! values. The search skips short values and values equal to an object name, since those also occur
-//! in text for other reasons.
+//! Every `env` value and HTTP header value in a workload spec is replaced, and free-form text is
+//! searched for the `env` values. The search skips short values and values equal to an object name,
+//! since those also occur in text for other reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dray_proto::v1 as wire;
+use dray_proto::v1::hook::Action;
+use dray_proto::v1::probe::Check;
 
 use crate::object::Object;
 
@@ -81,7 +83,9 @@ impl Redactor {
     /// Redacts environment variable values from a cluster object's spec and status messages, in
     /// place.
     pub(super) fn redact_object(&self, object: &mut Object) {
-        self.redact_each(redact_spec_env(object.spec_mut()));
+        if let Some(spec) = object.spec_mut() {
+            self.redact_each(redact_spec(spec));
+        }
         self.redact_each(object.texts_mut());
         self.redact_each(status_texts(object));
     }
@@ -103,6 +107,7 @@ fn status_texts(object: &mut Object) -> Vec<&mut String> {
             (&mut status.conditions, rollouts.chain(runs).collect())
         }
         Object::Task(wire::Task { conditions, .. })
+        | Object::Ingress(wire::Ingress { conditions, .. })
         | Object::Migration(wire::Migration { conditions, .. })
         | Object::Checkpoint(wire::Checkpoint { conditions, .. }) => (conditions, Vec::new()),
         _ => return Vec::new(),
@@ -112,24 +117,71 @@ fn status_texts(object: &mut Object) -> Vec<&mut String> {
     conditions.iter_mut().map(|condition| &mut condition.message).chain(failures).collect()
 }
 
-/// Redacts a container's environment values, and returns its command and arguments for further
-/// redaction.
-fn redact_container_env(container: &mut wire::Container) -> impl Iterator<Item = &mut String> {
+/// Redacts all environment and header values in a spec, and returns its free-form strings for
+/// further redaction.
+fn redact_spec(spec: &mut wire::WorkloadSpec) -> Vec<&mut String> {
+    let mut texts = Vec::new();
+    for route in &mut spec.ingress {
+        texts.extend([&mut route.path, &mut route.redirect, &mut route.directives]);
+    }
+
+    if let Some(template) = &mut spec.template {
+        texts.extend(template.node_selector.values_mut());
+        for container in template.init_containers.iter_mut().chain(&mut template.containers) {
+            texts.extend(redact_container(container));
+        }
+    }
+
+    texts
+}
+
+/// Redacts a container's environment and header values, and returns its free-form strings.
+fn redact_container(container: &mut wire::Container) -> Vec<&mut String> {
     // An empty value isn't secret, and is often the misconfiguration being debugged.
     for variable in container.env.iter_mut().filter(|variable| !variable.value.is_empty()) {
         variable.value = REDACTED.to_owned();
     }
-    container.command.iter_mut().chain(&mut container.args)
+
+    let mut texts = vec![&mut container.working_dir, &mut container.user, &mut container.hostname];
+    texts.extend(&mut container.command);
+    texts.extend(&mut container.args);
+    texts.extend(container.volumes.iter_mut().map(|volume| &mut volume.mount_path));
+    texts.extend(container.tmpfs.iter_mut().map(|tmpfs| &mut tmpfs.mount_path));
+    texts.extend(container.files.iter_mut().map(|file| &mut file.path));
+    for host_path in &mut container.host_paths {
+        texts.extend([&mut host_path.path, &mut host_path.mount_path]);
+    }
+
+    let probes =
+        [&mut container.healthcheck, &mut container.readiness_probe, &mut container.liveness_probe];
+    for probe in probes.into_iter().flatten() {
+        match &mut probe.check {
+            Some(Check::Exec(exec)) => texts.extend(&mut exec.command),
+            Some(Check::Http(http)) => texts.push(redact_headers(http)),
+            Some(Check::Grpc(grpc)) => texts.push(&mut grpc.service),
+            Some(Check::Tcp(_) | Check::Disable(_)) | None => {}
+        }
+    }
+
+    if let Some(lifecycle) = &mut container.lifecycle {
+        for hook in lifecycle.post_start.iter_mut().chain(&mut lifecycle.pre_stop) {
+            match &mut hook.action {
+                Some(Action::Exec(exec)) => texts.extend(&mut exec.command),
+                Some(Action::Http(http)) => texts.push(redact_headers(http)),
+                Some(Action::Sleep(_)) | None => {}
+            }
+        }
+    }
+
+    texts
 }
 
-/// Redacts all environment values in a spec, and returns its commands and arguments for further
-/// redaction.
-fn redact_spec_env(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
-    let template = spec.and_then(|spec| spec.template.as_mut());
-    let containers = template
-        .into_iter()
-        .flat_map(|template| template.init_containers.iter_mut().chain(&mut template.containers));
-    containers.flat_map(redact_container_env).collect()
+/// Redacts a request's header values, which are often credentials, and returns its path.
+fn redact_headers(http: &mut wire::HttpCheck) -> &mut String {
+    for value in http.headers.values_mut() {
+        *value = REDACTED.to_owned();
+    }
+    &mut http.path
 }
 
 /// The values of the environment variables in an object's spec.
@@ -222,6 +274,36 @@ mod tests {
     }
 
     #[test]
+    fn redacts_probes_hooks_and_routes() {
+        let text = || "/a?token=hunter2".to_owned();
+        let exec = || wire::ExecCheck { command: vec![text()] };
+        let http = || wire::HttpCheck {
+            path: text(),
+            headers: BTreeMap::from([("Authorization".to_owned(), "not-in-env".to_owned())]),
+            ..Default::default()
+        };
+        let probe = |check| Some(wire::Probe { check: Some(check), ..Default::default() });
+
+        let mut object = workload("web", &[("TOKEN", "hunter2")], &[]);
+        let spec = object.spec_mut().unwrap();
+        spec.ingress.push(wire::IngressRoute { directives: text(), ..Default::default() });
+        let container = &mut spec.template.as_mut().unwrap().containers[0];
+        container.working_dir = text();
+        container.healthcheck = probe(Check::Exec(exec()));
+        container.readiness_probe = probe(Check::Http(http()));
+        container.liveness_probe = probe(Check::Grpc(wire::GrpcCheck { port: 1, service: text() }));
+        container.lifecycle = Some(wire::Lifecycle {
+            post_start: Some(wire::Hook { action: Some(Action::Http(http())) }),
+            pre_stop: Some(wire::Hook { action: Some(Action::Exec(exec())) }),
+        });
+
+        Redactor::from_objects([object.clone()].iter()).redact_object(&mut object);
+        let shown = format!("{object:?}");
+        assert!(!shown.contains("hunter2") && !shown.contains("not-in-env"), "{shown}");
+        assert!(shown.contains("Authorization"), "{shown}");
+    }
+
+    #[test]
     fn redacts_object_messages() {
         let secrets =
             Redactor::from_objects([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
@@ -236,7 +318,9 @@ mod tests {
             ..Default::default()
         };
 
+        let paths = vec![wire::IngressPath { redirect: text(), ..Default::default() }];
         let objects = [
+            Object::Ingress(wire::Ingress { paths, ..Default::default() }),
             Object::Workload(wire::Workload { status: Some(status), ..Default::default() }),
             Object::Task(wire::Task { message: text(), conditions, ..Default::default() }),
             Object::Migration(wire::Migration { failure: text(), ..Default::default() }),
