@@ -7,7 +7,9 @@ pub(crate) mod settings;
 pub(crate) mod setup;
 mod shell;
 
+use std::fs::Permissions;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -19,6 +21,7 @@ use packages::{PACKAGES, read_packages};
 use serde::Serialize;
 pub(crate) use shell::SshFlags;
 use shell::{Shell, quote};
+use tempfile::TempDir;
 use toml::Table;
 
 use crate::connection::variable;
@@ -322,4 +325,10 @@ fn parse_config(text: &str, path: &str, shell: &Shell) -> Result<Option<Table>> 
 
 fn path_in<'a>(config: &'a Option<Table>, key: &str, default: &'a str) -> &'a str {
     config.as_ref().and_then(|config| config.get(key)?.as_str()).unwrap_or(default)
+}
+
+/// Creates a temporary directory that only the user can enter, whatever the umask.
+fn private_temp_dir() -> Result<TempDir> {
+    let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+    dir.context("failed to create a temporary directory")
 }

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use ring::digest::{SHA256, digest};
 
 use super::keyring::decode_key;
+use super::private_temp_dir;
 
 /// The Debian packages, each before those that it depends on.
 pub(super) const PACKAGES: [&str; 3] = ["dray", "dray-criu", "clusterctl"];
@@ -94,7 +95,7 @@ fn verify_signature(signed: &[u8], signature: &Path, keyring: &Path) -> Result<S
     })?;
 
     // gpgv gets a copy, so that it verifies the very bytes that are used afterwards.
-    let work = tempfile::tempdir()?;
+    let work = private_temp_dir()?;
     fs::write(work.path().join("keys.gpg"), key)?;
     fs::write(work.path().join(CHECKSUMS), signed)?;
     fs::write(work.path().join(SIGNATURE), read(signature)?)?;

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
+use super::private_temp_dir;
 use crate::connection::variable;
 use crate::error::bail_usage;
 
@@ -70,7 +71,7 @@ impl Shell {
             bail_usage!("invalid ssh command {command:?}");
         };
         // The directory holds ssh's control socket, through which the scripts share a connection.
-        let control = tempfile::tempdir().context("failed to create a temporary directory")?;
+        let control = private_temp_dir()?;
         Ok(Shell::Ssh { command, destination: destination.into(), control })
     }
 
@@ -204,7 +205,16 @@ pub(super) fn quote(word: &str) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::Shell;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::{Shell, SshFlags};
+
+    #[test]
+    fn control_directory_is_private() {
+        let shell = Shell::new(Some("host"), &SshFlags { ssh: Some("true".into()) }).unwrap();
+        let Shell::Ssh { control, .. } = &shell else { panic!("the shell is local") };
+        assert_eq!(control.path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    }
 
     #[tokio::test]
     async fn endless_output_is_an_error() {

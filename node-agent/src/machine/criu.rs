@@ -1,7 +1,8 @@
 //! Chooses the CRIU binary that this node uses. Dray validates and patches CRIU's images according
 //! to the source code of one tested build, so any other build must pass a self-test first.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -66,7 +67,9 @@ fn is_tested(criu: &Criu) -> bool {
 
 /// Dumps and restores a process with a TCP connection, and checks that Dray knows all its images.
 fn self_test(criu: &Criu, data_dir: &Path) -> Result<()> {
-    let dir = tempfile::tempdir_in(data_dir)?;
+    // Root runs a script and restores images from this directory.
+    let private = Permissions::from_mode(0o700);
+    let dir = tempfile::Builder::new().permissions(private).tempdir_in(data_dir)?;
     let script = dir.path().join("probe-criu.sh");
     let images = dir.path().join("images");
     fs::write(&script, SELF_TEST_SCRIPT)?;
