@@ -1,5 +1,5 @@
 //! Packs and unpacks container files as tar archives, for `clusterctl cp`, `task changes` and
-//! `image commit`.
+//! `image commit`. Container images are read with [`each_entry`] too.
 //!
 //! Both directory trees and archives are untrusted: a container can swap a directory for a symlink
 //! while the tree is read or written. Paths are therefore resolved one component at a time from an
@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod entries;
 #[cfg(target_os = "linux")]
 mod layer;
 #[cfg(target_os = "linux")]
@@ -22,6 +23,7 @@ mod walk;
 use std::io;
 use std::path::Path;
 
+pub use entries::{Entry, HeaderRecorder, MissingPadding, each_entry};
 #[cfg(target_os = "linux")]
 pub use layer::{ChangeKind, WritableLayer};
 pub use pack::{pack, top_name};

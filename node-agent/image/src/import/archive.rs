@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
 
+use dray_archive::{Entry, each_entry};
 use serde::de::DeserializeOwned;
 
 use super::{ImportError, Staging};
 use crate::compression::decompress;
 use crate::digest::Blob;
 use crate::image::MAX_DOCUMENT_BYTES;
-use crate::stream::{Entry, each_entry, read_document};
+use crate::stream::read_document;
 
 /// Maximum number of entries in a container image archive. Image archives hold a few files per
 /// layer, so a larger archive must be a plain root file system tar.

@@ -4,11 +4,13 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use dray_archive::{Entry, MissingPadding, each_entry};
+
 use super::entry::{EntryError, EntryKind, read_kind, read_metadata, relative_path};
 use super::tree::{LayerTree, TreeLocation};
 use super::{LayerError, UnpackLimits, sparse};
 use crate::pax::PaxRecords;
-use crate::stream::{Entry, LimitedReader, MissingPadding, each_entry};
+use crate::stream::LimitedReader;
 
 const OPAQUE_MARK: &[u8] = b".wh..wh..opq";
 /// Prefix of aufs metadata entries, which appear in archives from old Docker versions.
