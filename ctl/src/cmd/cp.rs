@@ -2,7 +2,6 @@
 //! untrusted: `dray_archive` unpacks them only at the destination that the user specified.
 
 use std::io::{self, BufWriter, IsTerminal, Read, Write};
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -126,12 +125,8 @@ fn parse_task_path(text: &str, namespace: &str) -> Result<Option<(String, String
 
 impl Args {
     /// Unpacks a tar archive from a container at the local destination, or writes it to stdout.
-    /// Returns the files that were skipped (devices and named pipes).
-    fn unpack_to_destination(
-        &self,
-        mut archive: impl Read,
-        name: &str,
-    ) -> io::Result<Vec<PathBuf>> {
+    /// Returns warnings about the files that were skipped (devices and named pipes).
+    fn unpack_to_destination(&self, mut archive: impl Read, name: &str) -> io::Result<Vec<String>> {
         match self.destination.as_str() {
             "-" => io::copy(&mut archive, &mut io::stdout())
                 .and_then(|_| io::stdout().flush())
@@ -186,11 +181,7 @@ async fn download(
     // Join the thread even after an error or Ctrl-C, so that it removes its partial file.
     let unpacked = unpacking_thread.await?;
     let Some(mut warnings) = received? else { return Ok(None) };
-    let skipped_paths = unpacked?;
-    for path in skipped_paths {
-        warnings
-            .push(format!("skipped {}: devices and named pipes are not copied", path.display()));
-    }
+    warnings.extend(unpacked?);
 
     Ok(Some(warnings))
 }

@@ -1,4 +1,5 @@
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::fs::{MetadataExt, symlink};
 
 use tar::EntryType::{self, Char, Directory, Link, Regular, Symlink};
@@ -108,7 +109,8 @@ fn malicious_archive_cannot_escape_destination() {
 fn drops_devices_and_setid_bits() {
     let dir = tempfile::tempdir().unwrap();
     let archive = forged(&[(Regular, "program", ""), (Char, "disk", "")]);
-    assert_eq!(unpack(&archive[..], to(dir.path(), "")).unwrap(), [Path::new("disk")]);
+    let warnings = unpack(&archive[..], to(dir.path(), "")).unwrap();
+    assert_eq!(warnings, ["skipped disk: devices and named pipes are not copied"]);
     assert_eq!(dir.path().join("program").metadata().unwrap().mode() & 0o7777, 0o777);
 }
 
@@ -119,4 +121,41 @@ fn interrupted_copy_keeps_old_file() {
     unpack(&forged(&[(Regular, "file", "")])[..514], to(dir.path(), "file")).unwrap_err();
     assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"old");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}
+
+#[test]
+fn names_only_the_first_skipped_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let warnings = unpack(&forged(&[(Char, "disk", ""); 100])[..], to(dir.path(), "")).unwrap();
+    assert_eq!(warnings[20..], ["skipped 100 devices and named pipes in total"]);
+}
+
+#[test]
+fn rejects_oversized_headers() {
+    let dir = tempfile::tempdir().unwrap();
+    for kind in [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader] {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_size(4 << 30);
+        header.set_cksum();
+
+        let archive = header.as_bytes().chain(io::repeat(b'a').take(8 << 20));
+        let error = unpack(archive, to(dir.path(), "")).unwrap_err();
+        assert_eq!(error.to_string(), "tar entry header is too large", "{kind:?}");
+    }
+}
+
+#[test]
+fn rejects_long_and_deep_paths() {
+    let dir = tempfile::tempdir().unwrap();
+    for (path, problem) in [("a".repeat(70_000), "is longer than"), ("a/".repeat(300), "depth")] {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(Directory);
+        header.set_size(0);
+        let mut archive = tar::Builder::new(Vec::new());
+        archive.append_data(&mut header, path, io::empty()).unwrap();
+
+        let error = unpack(&archive.into_inner().unwrap()[..], to(dir.path(), "")).unwrap_err();
+        assert!(error.to_string().contains(problem), "{error}");
+    }
 }

@@ -7,7 +7,9 @@
 //! - Symlinks are created but never followed.
 //! - Existing files are never opened. A new file is renamed over the old one once it is complete.
 //! - Existing directories keep their owner and mode.
+//! - Memory use doesn't depend on the size of the archive or of its headers.
 
+use std::convert::identity;
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Permissions};
 use std::hash::{BuildHasher, RandomState};
@@ -21,10 +23,22 @@ use rustix::fs::{
     renameat, statat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
-use tar::{Archive, Entry, EntryType, Header};
+use tar::{Entry, EntryType, Header};
 
+use crate::entries::each_entry;
 use crate::platform::{SEARCH_ONLY, open_without_magic_links};
+use crate::walk::check_depth;
 use crate::with_path;
+
+/// Maximum length of a path in an archive: 256 levels of names with 255 bytes.
+const PATH_BYTES_MAX: usize = 64 << 10;
+
+/// Memory for the directories whose metadata is yet to be applied. Enough for several thousand.
+const PENDING_BYTES_MAX: usize = 4 << 20;
+
+/// Maximum number of skipped files (devices and named pipes) that are reported by name. About a
+/// screenful.
+const SKIPPED_NAMES_MAX: u64 = 20;
 
 /// Where and how an archive is unpacked.
 #[derive(Debug, Clone, Copy)]
@@ -40,22 +54,24 @@ pub struct Destination<'a> {
     pub set_id: bool,
 }
 
-/// Unpacks an archive. Devices and named pipes are skipped, and their paths are returned.
+/// Unpacks an archive. Devices and named pipes are skipped, and warnings about them are returned.
 ///
 /// # Errors
 /// Fails if the archive is corrupt or escapes the destination, or if a file cannot be created.
 /// Files already extracted are kept.
-pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf>> {
+pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<String>> {
     let mut tree = Unpacker::open(to).map_err(with_path(to.path))?;
-    let mut archive = Archive::new(archive);
-    for entry in archive.entries()? {
-        let mut entry = entry?;
+    // This drains the stream, so an error that the sender reports after the last entry is seen.
+    each_entry(archive, u64::MAX, identity, |entry, _headers| {
         let path = entry.path()?.into_owned();
-        tree.add(&path, &mut entry).map_err(with_path(&path))?;
-    }
+        if path.as_os_str().len() > PATH_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "a path in the archive is longer than {PATH_BYTES_MAX} bytes"
+            )));
+        }
+        tree.add(&path, entry).map_err(with_path(&path))
+    })?;
 
-    // Drain the stream: the sender may report an error after the last entry.
-    io::copy(&mut archive.into_inner(), &mut io::sink())?;
     tree.finish()
 }
 
@@ -72,10 +88,13 @@ struct Unpacker<'a> {
     wants_directory: bool,
     /// Temporary name under which each file is written before it is renamed into place.
     temporary: String,
-    /// Directories that the extraction created. Their modes are applied last, because a mode may
-    /// forbid writing.
+    /// Directories that the extraction created. Their modes are applied as late as possible,
+    /// because a mode may forbid writing.
     directories: Vec<(PathBuf, Header)>,
-    skipped: Vec<PathBuf>,
+    /// The memory that `directories` takes.
+    pending_bytes: usize,
+    skipped_count: u64,
+    warnings: Vec<String>,
 }
 
 impl<'a> Unpacker<'a> {
@@ -118,7 +137,9 @@ impl<'a> Unpacker<'a> {
             wants_directory,
             temporary: format!(".dray-cp-{:016x}", RandomState::new().hash_one(())),
             directories: Vec::new(),
-            skipped: Vec::new(),
+            pending_bytes: 0,
+            skipped_count: 0,
+            warnings: Vec::new(),
         })
     }
 
@@ -130,9 +151,17 @@ impl<'a> Unpacker<'a> {
                 self.replace(&path, entry)?;
             }
             EntryType::XGlobalHeader => {}
-            _special => self.skipped.push(named.to_owned()),
+            _special => self.skip(named),
         }
         Ok(())
+    }
+
+    fn skip(&mut self, named: &Path) {
+        self.skipped_count += 1;
+        if self.skipped_count <= SKIPPED_NAMES_MAX {
+            let path = named.display();
+            self.warnings.push(format!("skipped {path}: devices and named pipes are not copied"));
+        }
     }
 
     /// Validates an archive path and maps it to a path relative to `root`.
@@ -150,6 +179,8 @@ impl<'a> Unpacker<'a> {
     fn open_parent(&self, path: &Path) -> io::Result<(File, OsString)> {
         let mut names = path.iter();
         let last = names.next_back().ok_or(Errno::ISDIR)?;
+        check_depth(names.as_path())?;
+
         let mut directory = self.root.try_clone()?;
         for name in names {
             directory = ensure_directory(&directory, name, 0o755)?.0;
@@ -164,11 +195,25 @@ impl<'a> Unpacker<'a> {
 
         let (parent, name) = self.open_parent(&path)?;
         let (_, is_new) = ensure_directory(&parent, &name, 0o700)?;
-        if is_new {
-            self.directories.push((path, header.clone()));
+        if !is_new {
+            return Ok(());
         }
 
+        // Archives list a directory's contents together, so only the ancestors of `path` are still
+        // being filled.
+        if self.pending_bytes > PENDING_BYTES_MAX {
+            self.finish_directories(|pending| {
+                path.parent().is_some_and(|above| above.starts_with(pending))
+            })?;
+        }
+        self.defer_metadata(path, header.clone());
+
         Ok(())
+    }
+
+    fn defer_metadata(&mut self, path: PathBuf, header: Header) {
+        self.pending_bytes += path.capacity() + size_of::<(PathBuf, Header)>();
+        self.directories.push((path, header));
     }
 
     /// Creates a file or link under the temporary name, then renames it to `path`.
@@ -248,15 +293,34 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
-    fn finish(self) -> io::Result<Vec<PathBuf>> {
-        for (path, header) in self.directories.iter().rev() {
+    /// Applies the metadata of the created directories, children first, except of those that are
+    /// still being filled.
+    fn finish_directories(&mut self, is_being_filled: impl Fn(&Path) -> bool) -> io::Result<()> {
+        let (unfinished, finished): (Vec<_>, Vec<_>) =
+            self.directories.drain(..).partition(|(path, _)| is_being_filled(path.as_path()));
+        self.pending_bytes = 0;
+        for (path, header) in unfinished {
+            self.defer_metadata(path, header);
+        }
+
+        for (path, header) in finished.iter().rev() {
             let directory =
                 self.open_parent(path).and_then(|(parent, name)| open_directory(&parent, &name));
             directory
                 .and_then(|directory| self.set_metadata(&directory, header))
                 .map_err(with_path(path))?;
         }
-        Ok(self.skipped)
+
+        Ok(())
+    }
+
+    fn finish(mut self) -> io::Result<Vec<String>> {
+        self.finish_directories(|_| false)?;
+        if self.skipped_count > SKIPPED_NAMES_MAX {
+            let count = self.skipped_count;
+            self.warnings.push(format!("skipped {count} devices and named pipes in total"));
+        }
+        Ok(self.warnings)
     }
 }
 
@@ -276,5 +340,35 @@ fn open_directory(parent: &File, name: &OsStr) -> io::Result<File> {
             name.display()
         ))),
         opened => Ok(opened?.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_directories_take_bounded_memory_and_get_their_modes() {
+        let dir = tempfile::tempdir().unwrap();
+        let to = Destination { path: dir.path(), name: "", owners: false, set_id: false };
+        let mut tree = Unpacker::open(to).unwrap();
+        let mut header = Header::new_gnu();
+        header.set_mode(0o750);
+        header.set_mtime(7);
+
+        let count = PENDING_BYTES_MAX / size_of::<Header>() + 10;
+        tree.add_directory("top".into(), &header).unwrap();
+        for number in 0..count {
+            tree.add_directory(format!("top/{number}").into(), &header).unwrap();
+        }
+        assert!(tree.directories.len() < count / 2);
+        tree.finish().unwrap();
+
+        for name in ["top", "top/0", format!("top/{}", count - 1).as_str()] {
+            let metadata = dir.path().join(name).metadata().unwrap();
+            assert_eq!(metadata.permissions().mode() & 0o777, 0o750, "{name}");
+            let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(7);
+            assert_eq!(metadata.modified().unwrap(), modified, "{name}");
+        }
     }
 }

@@ -42,10 +42,6 @@ const HELPER_CAPABILITIES: [Capability; 4] = [
     Capability::CAP_FSETID,
 ];
 
-/// Maximum number of skipped files (devices and named pipes) that a copy into a container reports
-/// by name. About a screenful.
-const SKIPPED_NAMES_MAX: usize = 20;
-
 /// A request to copy files into or out of a container. Relative paths start at the container's
 /// root.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -160,17 +156,9 @@ fn copy(job: &str) -> Result<(), Box<dyn Error>> {
 fn copy_in(path: PathBuf, name: &str, owners: bool) -> io::Result<()> {
     // Following a symlink such as /bin is safe here, because it cannot lead out of the container.
     let path = path.canonicalize().unwrap_or(path);
-    let skipped =
-        unpack(io::stdin().lock(), Destination { path: &path, name, owners, set_id: owners })?;
-    for path in skipped.iter().take(SKIPPED_NAMES_MAX) {
-        print_stderr(&format!(
-            "skipped {}: devices and named pipes are not copied",
-            path.display()
-        ));
-    }
-
-    if skipped.len() > SKIPPED_NAMES_MAX {
-        print_stderr(&format!("skipped {} devices and named pipes in total", skipped.len()));
+    let to = Destination { path: &path, name, owners, set_id: owners };
+    for warning in unpack(io::stdin().lock(), to)? {
+        print_stderr(&warning);
     }
 
     Ok(())
