@@ -27,7 +27,7 @@ pub use entries::{Entry, HeaderRecorder, MissingPadding, each_entry};
 #[cfg(target_os = "linux")]
 pub use layer::{ChangeKind, WritableLayer};
 pub use pack::{pack, top_name};
-pub use unpack::{Destination, unpack};
+pub use unpack::{Destination, unpack, unpack_checking_space};
 
 /// Returns a `map_err` adapter that prefixes the error message with `path`.
 fn with_path<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> io::Error {

@@ -159,3 +159,39 @@ fn rejects_long_and_deep_paths() {
         assert!(error.to_string().contains(problem), "{error}");
     }
 }
+
+#[test]
+fn stops_within_a_file_when_space_runs_out() {
+    let mut header = tar::Header::new_gnu();
+    header.as_old_mut().name[0] = b'a';
+    header.set_size(8 << 20);
+    header.set_cksum();
+    let mut content = io::repeat(0).take(8 << 20);
+
+    let dir = tempfile::tempdir().unwrap();
+    let check_space = |_: &fs::File| -> io::Result<()> {
+        for file in fs::read_dir(dir.path())? {
+            if file?.metadata()?.len() > 1 << 20 {
+                return Err(io::Error::other("full"));
+            }
+        }
+        Ok(())
+    };
+    let archive = header.as_bytes().chain(&mut content);
+    let error = unpack_checking_space(archive, to(dir.path(), ""), &check_space).unwrap_err();
+
+    assert_eq!(error.to_string(), "a: full");
+    assert!(content.limit() > 6 << 20);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn creates_nothing_without_space() {
+    for entry in [(Directory, "a", ""), (Symlink, "a", "b"), (Regular, "implied/a", "")] {
+        let dir = tempfile::tempdir().unwrap();
+        let archive = forged(&[entry]);
+        unpack_checking_space(&archive[..], to(dir.path(), ""), &|_| Err(io::Error::other("full")))
+            .unwrap_err();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "{entry:?}");
+    }
+}

@@ -40,6 +40,10 @@ const PENDING_BYTES_MAX: usize = 4 << 20;
 /// screenful.
 const SKIPPED_NAMES_MAX: u64 = 20;
 
+/// Number of bytes of a file that are written between two checks of the space. Each check takes a
+/// few system calls, and a copy can overrun its limit by this much before it fails.
+const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
+
 /// Where and how an archive is unpacked.
 #[derive(Debug, Clone, Copy)]
 pub struct Destination<'a> {
@@ -60,7 +64,20 @@ pub struct Destination<'a> {
 /// Fails if the archive is corrupt or escapes the destination, or if a file cannot be created.
 /// Files already extracted are kept.
 pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<String>> {
-    let mut tree = Unpacker::open(to).map_err(with_path(to.path))?;
+    unpack_checking_space(archive, to, &|_| Ok(()))
+}
+
+/// Unpacks an archive as [`unpack`] does, for as long as `check_space` succeeds. That function is
+/// called with a directory before a file is created in it, and while the file is written.
+///
+/// # Errors
+/// Fails as [`unpack`] does, or with the error of `check_space`.
+pub fn unpack_checking_space(
+    archive: impl Read,
+    to: Destination<'_>,
+    check_space: &dyn Fn(&File) -> io::Result<()>,
+) -> io::Result<Vec<String>> {
+    let mut tree = Unpacker::open(to, check_space).map_err(with_path(to.path))?;
     // This drains the stream, so an error that the sender reports after the last entry is seen.
     each_entry(archive, u64::MAX, identity, |entry, _headers| {
         let path = entry.path()?.into_owned();
@@ -78,6 +95,7 @@ pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<String>
 /// State of a tar extraction in progress.
 struct Unpacker<'a> {
     to: Destination<'a>,
+    check_space: &'a dyn Fn(&File) -> io::Result<()>,
     /// The directory to extract into.
     root: File,
     /// The name that the extracted file or directory gets inside `root`. Empty if a directory's
@@ -99,7 +117,10 @@ struct Unpacker<'a> {
 
 impl<'a> Unpacker<'a> {
     /// Resolves the destination as cp(1) does, and opens the directory to extract into.
-    fn open(to: Destination<'a>) -> io::Result<Unpacker<'a>> {
+    fn open(
+        to: Destination<'a>,
+        check_space: &'a dyn Fn(&File) -> io::Result<()>,
+    ) -> io::Result<Unpacker<'a>> {
         // An earlier copy from the container may have planted this symlink.
         if to.path.is_symlink() {
             return Err(io::Error::other(
@@ -116,7 +137,9 @@ impl<'a> Unpacker<'a> {
         // create the destination.
         if to.name.is_empty() && !to.path.is_dir() {
             let (parent, name) = to.path.parent().zip(to.path.file_name()).ok_or(Errno::NOENT)?;
-            mkdirat(open(parent)?, name, Mode::from_raw_mode(0o777))?;
+            let parent = File::from(open(parent)?);
+            check_space(&parent)?;
+            mkdirat(&parent, name, Mode::from_raw_mode(0o777))?;
         }
 
         // Choose the directory to extract into, `root`, and the name of the copy in it, `top`. An
@@ -132,6 +155,7 @@ impl<'a> Unpacker<'a> {
 
         Ok(Unpacker {
             to,
+            check_space,
             root: open(root)?.into(),
             top: top.into(),
             wants_directory,
@@ -183,9 +207,28 @@ impl<'a> Unpacker<'a> {
 
         let mut directory = self.root.try_clone()?;
         for name in names {
-            directory = ensure_directory(&directory, name, 0o755)?.0;
+            directory = self.ensure_directory(&directory, name, 0o755)?.0;
         }
         Ok((directory, last.to_owned()))
+    }
+
+    /// Opens a directory, creating it if missing. Also returns whether it was created.
+    fn ensure_directory(
+        &self,
+        parent: &File,
+        name: &OsStr,
+        mode: RawMode,
+    ) -> io::Result<(File, bool)> {
+        if statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).is_err() {
+            (self.check_space)(parent)?;
+        }
+
+        match mkdirat(parent, name, Mode::from_raw_mode(mode)) {
+            made @ (Ok(()) | Err(Errno::EXIST)) => {
+                Ok((open_directory(parent, name)?, made.is_ok()))
+            }
+            Err(errno) => Err(errno.into()),
+        }
     }
 
     fn add_directory(&mut self, path: PathBuf, header: &Header) -> io::Result<()> {
@@ -194,7 +237,7 @@ impl<'a> Unpacker<'a> {
         }
 
         let (parent, name) = self.open_parent(&path)?;
-        let (_, is_new) = ensure_directory(&parent, &name, 0o700)?;
+        let (_, is_new) = self.ensure_directory(&parent, &name, 0o700)?;
         if !is_new {
             return Ok(());
         }
@@ -248,6 +291,8 @@ impl<'a> Unpacker<'a> {
     /// Creates an archive entry's symlink, hard link or regular file in `parent`, under the
     /// temporary name.
     fn create_temporary(&self, parent: &File, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        (self.check_space)(parent)?;
+
         let target = entry.link_name()?.unwrap_or_default().into_owned();
         match entry.header().entry_type() {
             EntryType::Symlink => {
@@ -263,9 +308,16 @@ impl<'a> Unpacker<'a> {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 let mut file =
                     File::from(openat(parent, &self.temporary, flags, Mode::RUSR | Mode::WUSR)?);
-                if io::copy(entry, &mut file)? != entry.size() {
-                    return Err(io::Error::other("unexpected end of archive"));
+                let mut left_bytes = entry.size();
+                while left_bytes > 0 {
+                    let part_bytes = left_bytes.min(CHECK_INTERVAL_BYTES);
+                    if io::copy(&mut entry.by_ref().take(part_bytes), &mut file)? != part_bytes {
+                        return Err(io::Error::other("unexpected end of archive"));
+                    }
+                    (self.check_space)(parent)?;
+                    left_bytes -= part_bytes;
                 }
+
                 self.set_metadata(&file, entry.header())
             }
         }
@@ -324,14 +376,6 @@ impl<'a> Unpacker<'a> {
     }
 }
 
-/// Opens a directory, creating it if missing. Also returns whether it was created.
-fn ensure_directory(parent: &File, name: &OsStr, mode: RawMode) -> io::Result<(File, bool)> {
-    match mkdirat(parent, name, Mode::from_raw_mode(mode)) {
-        made @ (Ok(()) | Err(Errno::EXIST)) => Ok((open_directory(parent, name)?, made.is_ok())),
-        Err(errno) => Err(errno.into()),
-    }
-}
-
 fn open_directory(parent: &File, name: &OsStr) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match openat(parent, name, flags, Mode::empty()) {
@@ -351,7 +395,7 @@ mod tests {
     fn many_directories_take_bounded_memory_and_get_their_modes() {
         let dir = tempfile::tempdir().unwrap();
         let to = Destination { path: dir.path(), name: "", owners: false, set_id: false };
-        let mut tree = Unpacker::open(to).unwrap();
+        let mut tree = Unpacker::open(to, &|_| Ok(())).unwrap();
         let mut header = Header::new_gnu();
         header.set_mode(0o750);
         header.set_mtime(7);

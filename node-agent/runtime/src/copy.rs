@@ -9,8 +9,16 @@
 //! The helper stays outside the container's PID namespace and cgroup. The container therefore
 //! cannot see or signal it, `/proc/self` does not resolve, and files can be copied while the
 //! container is frozen.
+//!
+//! The helper can't join only the memory controller: on cgroup v2, the same cgroup freezes the
+//! container and lists its processes for a migration. Nor would an OOM kill of the helper free the
+//! tmpfs pages that it has written, so the application would be killed next. [`TmpfsLimit`] bounds
+//! those pages instead.
+
+mod tmpfs;
 
 use std::error::Error;
+use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -18,7 +26,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use caps::{CapSet, Capability};
-use dray_archive::{Destination, WritableLayer, pack, unpack};
+use dray_archive::{Destination, WritableLayer, pack, unpack_checking_space};
 use dray_linux::fork::exit_now;
 use dray_migration::chain;
 use nix::sched::{CloneFlags, setns};
@@ -26,6 +34,7 @@ use nix::sys::prctl::{set_dumpable, set_no_new_privs};
 use nix::unistd::{chroot, fchdir};
 use serde::{Deserialize, Serialize};
 
+use self::tmpfs::TmpfsLimit;
 use crate::bundle::{Bundle, read_bundle};
 use crate::client::Runtime;
 use crate::id::InstanceId;
@@ -135,29 +144,34 @@ fn print_stderr(text: &str) {
 fn copy(job: &str) -> Result<(), Box<dyn Error>> {
     let CopyJob { instance_dir, init, request } = serde_json::from_str(job)?;
     let bundle = read_bundle(&instance_dir).ok_or("container not found")?;
-    match (init, &request) {
-        (Some(init), _) => enter_running(&bundle, init)?,
-        (None, CopyRequest::Out { path, .. }) => enter_exited(&bundle, &Path::new("/").join(path))?,
-        (None, CopyRequest::In { .. }) => {
-            return Err("cannot copy files into a container that has exited".into());
-        }
-    }
-
     match request {
         CopyRequest::Out { path, follow_link } => {
+            match init {
+                Some(init) => enter_running(&bundle, init)?,
+                None => enter_exited(&bundle, &Path::new("/").join(&path))?,
+            }
+
             // Bypass Rust's line-buffered stdout, which would scan the archive for newlines.
-            let output = std::fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
+            let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
             Ok(pack(&path, follow_link, BufWriter::with_capacity(64 << 10, output))?)
         }
-        CopyRequest::In { path, name, owners } => Ok(copy_in(path, &name, owners)?),
+        CopyRequest::In { path, name, owners } => {
+            let init = init.ok_or("cannot copy files into a container that has exited")?;
+            let mut limit = TmpfsLimit::open(&bundle)?;
+            enter_running(&bundle, init)?;
+            limit.add(File::open("/dev")?)?;
+            Ok(copy_in(path, &name, owners, &limit)?)
+        }
     }
 }
 
-fn copy_in(path: PathBuf, name: &str, owners: bool) -> io::Result<()> {
+fn copy_in(path: PathBuf, name: &str, owners: bool, limit: &TmpfsLimit) -> io::Result<()> {
     // Following a symlink such as /bin is safe here, because it cannot lead out of the container.
     let path = path.canonicalize().unwrap_or(path);
     let to = Destination { path: &path, name, owners, set_id: owners };
-    for warning in unpack(io::stdin().lock(), to)? {
+    let warnings =
+        unpack_checking_space(io::stdin().lock(), to, &|directory| limit.check(directory))?;
+    for warning in warnings {
         print_stderr(&warning);
     }
 
