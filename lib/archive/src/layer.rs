@@ -4,7 +4,7 @@
 //! Both are read from the overlayfs upper directory. That directory excludes everything mounted in
 //! the container, so volumes, tmpfs contents and secrets are never exported.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,7 +16,7 @@ use tar::EntryType;
 
 use crate::overlay::{Difference, differences, is_whiteout};
 use crate::pack::Packer;
-use crate::walk::FileEntry;
+use crate::walk::{FileContent, FileEntry};
 
 /// File name prefix that marks a path as deleted in a layer archive (OCI image specification,
 /// "Whiteouts").
@@ -75,6 +75,26 @@ impl WritableLayer {
         self.drop_injected_parents(&mut changes);
 
         Ok(changes)
+    }
+
+    /// Calls `check` for each regular file that [`Self::pack`] would write, with the combined size
+    /// of the files so far. The holes of a sparse file count, because a layer has them as zeros.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, or with the first error of `check`, prefixed with the file's path.
+    pub fn check_size(&self, check: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
+        let mut linked = BTreeSet::new();
+        let mut total_bytes = 0_u64;
+        self.visit(|difference| {
+            let FileEntry { stat, content } = difference.entry;
+            let is_repeated = stat.st_nlink > 1 && !linked.insert((stat.st_dev, stat.st_ino));
+            if is_repeated || !matches!(content, FileContent::Regular(_)) {
+                return Ok(());
+            }
+
+            total_bytes = total_bytes.saturating_add(stat.st_size.unsigned_abs());
+            check(total_bytes)
+        })
     }
 
     /// Writes the container's writable layer as a tar archive in the OCI layer format.
