@@ -175,9 +175,9 @@ test-stock: packages ## `make demo` and `make test` as a user of minimal Debian 
 
 programs: caddy ## migrate real applications under load, ten times each (docs/compatibility.md; images of 180 MB)
 	$(AS_ROOT) examples/images/build.sh --all
-	cargo build --locked $(BINARIES)
+	cargo build --locked --release $(BINARIES)
 	$(call from_conda,cargo-nextest)
-	$(AS_ROOT) cargo nextest run --locked --workspace --test programs --profile programs --no-fail-fast
+	$(AS_ROOT) cargo nextest run --locked --release --workspace --test programs --profile programs --no-fail-fast
 
 lint: console ## formatting, spelling, retired words, protos, TypeScript and clippy, with warnings denied
 	command -v typos >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet typos; } \
