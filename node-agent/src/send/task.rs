@@ -11,11 +11,11 @@ use dray_linux::mount_view::MountView;
 use dray_migration::dirty::{MountPoints, skipped_memfd_bytes};
 use dray_migration::preflight::{
     Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit,
-    confirm_blockers, confirm_shared_locks, find_lock_files, find_overwritten_mapping,
-    find_shared_locks, find_shared_open_file, have_unix_connection, inspect, inspect_frozen,
-    inspect_passively, quick_inspect, summarize, wait_for_aio,
+    confirm_blockers, confirm_shared_locks, find_closed_lock_files, find_lock_files,
+    find_overwritten_mapping, find_shared_locks, find_shared_open_file, have_unix_connection,
+    inspect, inspect_frozen, inspect_passively, quick_inspect, summarize, wait_for_aio,
 };
-use dray_migration::{DumpSpec, Freezer, SharedNamespaces, watches};
+use dray_migration::{DumpSpec, SharedNamespaces, watches};
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, MigrationParams};
@@ -33,8 +33,35 @@ use crate::machine::{Machine, share_seen_by};
 /// descriptors and dirty file-backed pages.
 const PER_PROCESS_IMAGE_BYTES: u64 = 256 << 10;
 
-/// One of the preflight checks of a container, given its init process, its freezer and its mounts.
-type Check = fn(i32, &Freezer, &[PathBuf]) -> Result<PreflightReport, PreflightError>;
+/// How closely the preflight checks look at a container.
+#[derive(Debug, Clone, Copy)]
+enum Check {
+    /// Has no effect on the container.
+    Passive,
+    /// Leaves out what is slow to find.
+    Quick,
+    Thorough,
+}
+
+impl Check {
+    fn run(self, spec: &DumpSpec, upper_dir: &Path) -> Result<PreflightReport, PreflightError> {
+        let DumpSpec { init, freezer, mounts, .. } = spec;
+        match self {
+            Check::Passive => inspect_passively(*init, freezer, mounts),
+            Check::Quick => confirm_blockers(*init, freezer, mounts),
+            Check::Thorough => {
+                let mut report = inspect(*init, freezer, mounts)?;
+                for blocker in find_closed_lock_files(*init, &report.lasting_pids, upper_dir)? {
+                    // The inspection has found the lock files that are open.
+                    if !report.blockers.contains(&blocker) {
+                        report.blockers.push(blocker);
+                    }
+                }
+                Ok(report)
+            }
+        }
+    }
+}
 
 /// A running container to be dumped, with its CRIU options and the results of its pre-migration
 /// inspection.
@@ -62,6 +89,8 @@ pub(crate) struct DumpCandidate {
     exec_pids: BTreeSet<i32>,
     /// The directories of which the container's root is an overlay, including the writable one.
     layers: Vec<PathBuf>,
+    /// The writable one of the `layers`.
+    upper_dir: PathBuf,
     /// The size of the whole task's large unnamed files that pre-copy leaves to CRIU. Only
     /// [`DumpCandidate::count_skipped_bytes`] finds it, for the main container.
     skipped_bytes: u64,
@@ -70,7 +99,7 @@ pub(crate) struct DumpCandidate {
 impl DumpCandidate {
     /// Inspects a task's running containers in preparation for a CRIU dump, without modifying them.
     pub(crate) fn inspect(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
-        let mut main = DumpCandidate::inspect_with(machine, id, inspect)?;
+        let mut main = DumpCandidate::inspect_with(machine, id, Check::Thorough)?;
 
         let members: Vec<_> = main.with_sidecars().map(|one| &one.member).collect();
         main.files = TaskFiles::inspect(machine, id, &members)?;
@@ -100,7 +129,7 @@ impl DumpCandidate {
 
     /// Inspects a task that nobody is migrating, cheaply and without any effect on it.
     pub(super) fn inspect_passively(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
-        DumpCandidate::inspect_with(machine, id, inspect_passively)
+        DumpCandidate::inspect_with(machine, id, Check::Passive)
     }
 
     /// Runs `check` on each running container. Returns the main container, with the others as its
@@ -309,22 +338,19 @@ impl DumpCandidate {
             stable_devices: Vec::new(),
             max_downtime: None,
         };
-        let mut report = check(init, &spec.freezer, &spec.mounts)?;
+        let bundle = machine.bundle(id)?;
+        let upper_dir = bundle.upper_dir();
+        let mut report = check.run(&spec, &upper_dir)?;
         let lasting_pids = std::mem::take(&mut report.lasting_pids);
         let mut exec_pids: BTreeSet<i32> = spec.freezer.pids()?.into_iter().collect();
         for pid in &lasting_pids {
             exec_pids.remove(pid);
         }
 
-        let bundle = machine.bundle(id)?;
         let mut layers = bundle.layers.clone();
-        layers.push(bundle.upper_dir());
+        layers.push(upper_dir.clone());
         report.blockers.extend(dangling_watches(init, &layers, &lasting_pids)?);
-        report.blockers.extend(find_overwritten_mapping(
-            &spec,
-            &lasting_pids,
-            &bundle.upper_dir(),
-        )?);
+        report.blockers.extend(find_overwritten_mapping(&spec, &lasting_pids, &upper_dir)?);
 
         Ok(DumpCandidate {
             container,
@@ -338,6 +364,7 @@ impl DumpCandidate {
             lasting_pids,
             exec_pids,
             layers,
+            upper_dir,
             skipped_bytes: 0,
             files: TaskFiles::default(),
         })
@@ -414,12 +441,13 @@ impl DumpCandidate {
     }
 
     /// Returns the blockers that the running containers have now. Only a thorough check finds
-    /// pending connections.
+    /// pending connections and closed lock files.
     pub(super) fn current_blockers(&self, is_thorough: bool) -> Result<Vec<Blocker>> {
-        let check: Check = if is_thorough { inspect } else { confirm_blockers };
+        let check = if is_thorough { Check::Thorough } else { Check::Quick };
         let mut all = PreflightReport::default();
-        for DumpCandidate { spec, member, exec_pids, layers, .. } in self.with_sidecars() {
-            let mut report = check(spec.init, &spec.freezer, &spec.mounts)?;
+        for DumpCandidate { spec, member, exec_pids, layers, upper_dir, .. } in self.with_sidecars()
+        {
+            let mut report = check.run(spec, upper_dir)?;
 
             // The inspection skipped the watches of `exec` commands, whose processes can outlive
             // them.
@@ -454,11 +482,10 @@ impl DumpCandidate {
     }
 
     /// Fails if the task has overwritten a mapped file since its inspection.
-    pub(super) fn check_mapped_files(&self, machine: &Machine) -> Result<()> {
+    pub(super) fn check_mapped_files(&self) -> Result<()> {
         for one in self.with_sidecars() {
             let pids = one.spec.freezer.pids()?;
-            let upper_dir = machine.bundle(&one.member)?.upper_dir();
-            let blocker = find_overwritten_mapping(&one.spec, &pids, &upper_dir)?;
+            let blocker = find_overwritten_mapping(&one.spec, &pids, &one.upper_dir)?;
             ensure_no_blockers(blocker.as_slice())?;
         }
         Ok(())

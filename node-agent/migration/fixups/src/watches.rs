@@ -150,12 +150,38 @@ pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
     watched.map(|(device, _)| stat_device(device)).collect()
 }
 
+/// Returns the devices on which the given processes get inotify events if a file or a directory is
+/// merely opened or read.
+///
+/// # Errors
+/// Fails if a process that is still running can't be inspected.
+pub fn devices_watched_for_reads(pids: &[i32]) -> io::Result<BTreeSet<u64>> {
+    let mut devices = BTreeSet::new();
+    for &pid in pids {
+        let watched = watched_matching(pid, reports_reads)?;
+        devices.extend(watched.into_iter().map(|(device, _)| stat_device(device)));
+    }
+    Ok(devices)
+}
+
+fn reports_reads(line: &str) -> bool {
+    let reads = libc::IN_OPEN | libc::IN_ACCESS | libc::IN_CLOSE_NOWRITE;
+    hex_field(line, "mask").is_some_and(|mask| mask & u64::from(reads) != 0)
+}
+
 /// Returns the files that one process watches with inotify: none if it has exited.
 fn watched_by(pid: i32) -> io::Result<BTreeSet<Inode>> {
+    watched_matching(pid, |_| true)
+}
+
+/// Like [`watched_by`], for the watches whose line in `fdinfo` is wanted.
+fn watched_matching(pid: i32, is_wanted: fn(&str) -> bool) -> io::Result<BTreeSet<Inode>> {
     let mut watched = BTreeSet::new();
     for fd in descriptors(pid, |link| link == "anon_inode:inotify")? {
         match fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")) {
-            Ok(list) => watched.extend(list.lines().filter_map(inode)),
+            Ok(list) => {
+                watched.extend(list.lines().filter(|line| is_wanted(line)).filter_map(inode))
+            }
             Err(cause) if is_gone(&cause) => {}
             Err(cause) => return Err(cause),
         }
@@ -175,12 +201,12 @@ fn distinct(all: impl Iterator<Item = Inode>) -> BTreeSet<Inode> {
 /// (proc_pid_fdinfo(5)).
 pub fn inode(line: &str) -> Option<Inode> {
     let rest = line.strip_prefix("inotify ")?;
-    let field = |name: &str| {
-        let value =
-            rest.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix(':'))?;
-        u64::from_str_radix(value, 16).ok()
-    };
-    Some((field("sdev")?, field("ino")?))
+    Some((hex_field(rest, "sdev")?, hex_field(rest, "ino")?))
+}
+
+fn hex_field(line: &str, name: &str) -> Option<u64> {
+    let value = line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix(':'))?;
+    u64::from_str_radix(value, 16).ok()
 }
 
 /// Opens a directory inside the container. `resolve` controls whether symlinks and mount points are

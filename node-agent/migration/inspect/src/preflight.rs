@@ -46,7 +46,7 @@ use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
 pub use frozen::{inspect_cgroups_and_zombies, inspect_frozen};
 pub use hidden::wait_for_aio;
-pub use lock_files::find_lock_files;
+pub use lock_files::{find_closed_lock_files, find_lock_files};
 pub use memory_limit::{anonymous_bytes, check_memory_limit, copy_fits};
 pub use multi_container::{find_shared_open_file, have_unix_connection};
 pub use overwritten::{find_overwritten_mapping, is_overwritten, maps_other_version};

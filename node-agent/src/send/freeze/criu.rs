@@ -121,9 +121,8 @@ fn spawn_final_memory_transfer(
     postcopy_threshold_bytes: Option<u64>,
 ) -> JoinHandle<Result<u64>> {
     let candidate = freeze.candidate.clone();
-    let machine = freeze.source.machine.clone();
     spawn_blocking(move || {
-        candidate.check_mapped_files(&machine)?;
+        candidate.check_mapped_files()?;
 
         let Some(memory) = &mut *memory.lock() else { return Ok(0) };
         memory.finish(scans, postcopy_threshold_bytes)?;

@@ -382,6 +382,31 @@ def lock_files():
             os.unlink(path), os.close(fd)
 
 
+def closed_lock_files():
+    """Names this process in closed files once /tmp/lock exists. The search must not break the leases on files of such names."""
+    text = f"{os.getpid()} {open('/proc/self/stat').read().split()[21]}\n"
+    for path in "/tmp/leased.lock", "/data/leased.lock":
+        kept.append(os.open(path, os.O_RDWR | os.O_CREAT))
+        os.write(kept[-1], text.encode()), fcntl.fcntl(kept[-1], fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    while not os.path.exists("/tmp/lock"):
+        yield
+    for path in "/tmp/app.pid", "/dev/shm/LOCK", "/data/db.filelock/claims/held":
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        with open(path, "w") as file:
+            file.write(text)
+
+
+def watch_for_reads():
+    """Once /tmp/lock exists, fails if anybody has opened or listed a directory in the volume."""
+    os.mkdir("/data/watched")
+    watch, IN_ACCESS, IN_OPEN = libc.inotify_init(), 0x01, 0x20
+    assert libc.inotify_add_watch(watch, b"/data/watched", IN_ACCESS | IN_OPEN) > 0
+    while not os.path.exists("/tmp/lock"):
+        yield
+    assert not select.select([watch], [], [], 0)[0]
+    os.close(watch)
+
+
 def deleted_files():
     """Large deleted files in the writable layer and in a tmpfs, each open twice and partly mapped."""
     PAGE, PAGES, files = 4096, 2048, []

@@ -450,6 +450,29 @@ fn lock_file_with_a_start_time_blocks_migration_until_released() -> Result<()> {
 }
 
 #[test]
+fn closed_lock_files_block_migration_and_their_search_is_not_noticed() -> Result<()> {
+    with_cluster("closed-lock", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "closed", &["watch_for_reads", "closed_lock_files"])?;
+        let (_source, target) = source_and_target(cluster, task)?;
+        cluster.ctl(&["migrate", task, "--dry-run"])?;
+
+        touch(cluster, task, "lock")?;
+        let output = cluster.ctl_output(&["migrate", task, "--dry-run"], b"")?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        for path in ["/tmp/app.pid", "/dev/shm/LOCK", "/data/db.filelock/claims/held"] {
+            ensure!(text.contains(&format!("holds the lock file {path}")), "{text}");
+        }
+        ensure!(!text.contains("leased.lock"), "{text}");
+
+        let migration = cluster.migrate_with(task, &target, &[])?;
+        let ended = cluster.wait_for_migration(&migration)?;
+        ensure!(ended.failure.contains("holds the lock file"), "{ended:?}");
+        wait_for_self_checks(cluster, task)
+    })
+}
+
+#[test]
 fn state_that_criu_mishandles_aborts_migration() -> Result<()> {
     with_criu("kept", TWO_NODES, |cluster| {
         cluster.import("python")?;

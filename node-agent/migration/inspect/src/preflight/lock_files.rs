@@ -1,8 +1,8 @@
 //! Finds lock files that identify their holder by its start time. A migration changes that, so
 //! such a lock would look stale, and a second process could take it.
 //!
-//! Only open files are searched. The search runs in the freeze too, where the kernel selects the
-//! few files that are worth reading ([`small_files`]).
+//! The search of open files runs in the freeze too, where the kernel selects the few that are worth
+//! reading ([`small_files`]). Closed files are searched only while the task runs ([`closed`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -19,12 +19,14 @@ use dray_process::freezer::Freezer;
 use dray_process::kernel::{KernelThread, SMALL_FILE_BYTES_MAX, small_files};
 use nix::time::{ClockId, clock_gettime};
 use rustix::fs::{Mode, OFlags, open};
+use rustix::io::Errno;
 
 use super::facts::{MemoryBudget, ProcessFacts};
 use super::report::{Blocker, ProcessCondition};
 use super::{PreflightError, facts};
 use identity::{ProcessIdentities, possible_pids};
 
+mod closed;
 mod identity;
 
 /// The unit of the start time in `/proc/PID/stat`.
@@ -39,10 +41,8 @@ struct Candidate {
     fd: u64,
 }
 
-/// The contents of an open file that may name a process.
-struct OpenText {
-    /// The host PID of a process that has the file open.
-    pid: i32,
+/// The contents of a file that may name a process.
+struct SmallText {
     /// The file's path in the container.
     path: PathBuf,
     text: String,
@@ -55,6 +55,21 @@ struct OpenText {
 /// Fails if the processes can't be listed, or a file that is still open can't be read in time.
 pub fn find_lock_files(init: i32, freezer: &Freezer) -> Result<Vec<Blocker>, PreflightError> {
     find_among_frozen(init, &freezer.pids()?).map_err(|cause| PreflightError::Init { init, cause })
+}
+
+/// Returns a blocker for each file of a running container that is named like a lock, and that names
+/// one of the processes `pids` by PID and start time. `upper_dir` is the container's writable layer.
+///
+/// # Errors
+/// Fails if the container has exited, or one of its directories or files can't be read.
+pub fn find_closed_lock_files(
+    init: i32,
+    pids: &[i32],
+    upper_dir: &Path,
+) -> Result<Vec<Blocker>, PreflightError> {
+    let failed = |cause| PreflightError::Init { init, cause };
+    let files = closed::read_named_like_locks(init, pids, upper_dir).map_err(failed)?;
+    find_holders(init, pids, files).map_err(failed)
 }
 
 /// Like [`find_lock_files`], for a running container. It can't use [`small_files`], which may sleep
@@ -77,6 +92,11 @@ fn find_among(init: i32, pids: &[i32], candidates: Vec<Candidate>) -> io::Result
     }
 
     let files = read_within(LOCK_FILES_TIMEOUT, move || read_candidates(candidates))?;
+    find_holders(init, pids, files)
+}
+
+/// Returns a blocker for each of the files that names one of the processes.
+fn find_holders(init: i32, pids: &[i32], files: Vec<SmallText>) -> io::Result<Vec<Blocker>> {
     let mut named_pids = BTreeSet::new();
     for file in &files {
         named_pids.extend(possible_pids(&file.text));
@@ -87,10 +107,10 @@ fn find_among(init: i32, pids: &[i32], candidates: Vec<Candidate>) -> io::Result
 
     let identities = read_identities(init, pids, &named_pids)?;
     let mut blockers = Vec::new();
-    for OpenText { pid, path, text } in files {
-        if identities.is_any_named_in(&text) {
+    for SmallText { path, text } in files {
+        if let Some(holder) = identities.named_in(&text) {
             let condition = ProcessCondition::LockFile(path);
-            blockers.push(Blocker::Process { process: facts::name(pid), condition });
+            blockers.push(Blocker::Process { process: holder.clone(), condition });
         }
     }
 
@@ -101,8 +121,8 @@ fn find_among(init: i32, pids: &[i32], candidates: Vec<Candidate>) -> io::Result
 /// system can't be canceled, and ignores `O_NONBLOCK`.
 fn read_within(
     timeout: Duration,
-    read: impl FnOnce() -> io::Result<Vec<OpenText>> + Send + 'static,
-) -> io::Result<Vec<OpenText>> {
+    read: impl FnOnce() -> io::Result<Vec<SmallText>> + Send + 'static,
+) -> io::Result<Vec<SmallText>> {
     let (sender, receiver) = mpsc::channel();
     // The send fails only after the timeout.
     thread::Builder::new().name("lock-files".into()).spawn(move || drop(sender.send(read())))?;
@@ -123,19 +143,19 @@ fn read_within(
     }
 }
 
-fn read_candidates(candidates: Vec<Candidate>) -> io::Result<Vec<OpenText>> {
+fn read_candidates(candidates: Vec<Candidate>) -> io::Result<Vec<SmallText>> {
     let mut budget = MemoryBudget::default();
     let mut files = Vec::new();
     for Candidate { pid, fd } in candidates {
         let link = PathBuf::from(format!("/proc/{pid}/fd/{fd}"));
-        match read_text(pid, &link) {
+        match read_text(&link) {
             Ok(Some(file)) => {
                 budget.spend(file.path.as_os_str().len() + file.text.len())?;
                 files.push(file);
             }
             Ok(None) => {}
-            // The file has been closed or leased since it was listed.
-            Err(cause) if is_gone(&cause) || cause.kind() == ErrorKind::WouldBlock => {}
+            // The file has been closed since it was listed.
+            Err(cause) if is_gone(&cause) => {}
             // An NFS server may not trust root. Refusing would block every such file.
             Err(cause) if cause.kind() == ErrorKind::PermissionDenied => {}
             Err(cause) => {
@@ -191,10 +211,15 @@ fn is_output(fd: u64) -> bool {
 }
 
 /// Reads the file that a process has open at `link`. Returns `None` if it can't be a lock file.
-fn read_text(pid: i32, link: &Path) -> io::Result<Option<OpenText>> {
+fn read_text(link: &Path) -> io::Result<Option<SmallText>> {
     // A running process may replace the descriptor with a FIFO or a device, which must not be
     // opened. `O_PATH` pins the file without opening it.
     let pinned = File::from(open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
+    read_pinned(&pinned)
+}
+
+/// Reads a file that was opened with `O_PATH`. Returns `None` if it can't be a lock file.
+fn read_pinned(pinned: &File) -> io::Result<Option<SmallText>> {
     let metadata = pinned.metadata()?;
     if !metadata.is_file() || !(1..=SMALL_FILE_BYTES_MAX).contains(&metadata.len()) {
         return Ok(None);
@@ -206,13 +231,17 @@ fn read_text(pid: i32, link: &Path) -> io::Result<Option<OpenText>> {
         return Ok(None);
     }
 
-    // The process's own descriptor is usually write-only, so the file is opened again.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
-    let file = File::from(open(&own_link, flags, Mode::empty())?);
+    let file = match open(&own_link, flags, Mode::empty()) {
+        // The file has been leased since it was listed.
+        Err(Errno::WOULDBLOCK) => return Ok(None),
+        opened => File::from(opened?),
+    };
+
     let mut bytes = Vec::new();
     file.take(metadata.len()).read_to_end(&mut bytes)?;
 
-    Ok(String::from_utf8(bytes).ok().map(|text| OpenText { pid, path, text }))
+    Ok(String::from_utf8(bytes).ok().map(|text| SmallText { path, text }))
 }
 
 /// Reads what a container's processes see of each other in their PID and time namespaces. Covers
@@ -226,8 +255,8 @@ fn read_identities(
 
     let mut start_ticks = BTreeMap::new();
     for &pid in pids {
-        let inner_pid = facts::name(pid).pid;
-        if !named_pids.contains(&inner_pid) {
+        let name = facts::name(pid);
+        if !named_pids.contains(&name.pid) {
             continue;
         }
 
@@ -235,7 +264,7 @@ fn read_identities(
         let Some(leader) = KernelThread::find(pid)? else { continue };
         let start_ns: u64 = leader.read()?.get("start_boottime")?;
         let ticks = start_ns.wrapping_add_signed(offset_ns) / TICK_NS;
-        start_ticks.insert(inner_pid.to_string(), ticks);
+        start_ticks.insert(name.pid.to_string(), (name, ticks));
     }
 
     Ok(ProcessIdentities { boot_seconds: boot_seconds(offset_ns)?, start_ticks })

@@ -2,30 +2,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::preflight::Name;
+
 /// What identifies a container's processes until it migrates, as the container sees it.
 pub(super) struct ProcessIdentities {
     /// `btime` of `/proc/stat`.
     pub(super) boot_seconds: u64,
-    /// Field 22 of `/proc/PID/stat`, in hundredths of a second, by the PID in decimal.
-    pub(super) start_ticks: BTreeMap<String, u64>,
+    /// Each process with field 22 of its `/proc/PID/stat`, in hundredths of a second, by the PID in
+    /// decimal.
+    pub(super) start_ticks: BTreeMap<String, (Name, u64)>,
 }
 
 impl ProcessIdentities {
-    /// Returns whether a text has a process's PID and its start time.
-    pub(super) fn is_any_named_in(&self, text: &str) -> bool {
+    /// Returns a process whose PID and start time are both in a text.
+    pub(super) fn named_in(&self, text: &str) -> Option<&Name> {
         let words = words(text);
         for pid in &words {
-            let Some(&ticks) = self.start_ticks.get(*pid) else { continue };
+            let Some(&(ref name, ticks)) = self.start_ticks.get(*pid) else { continue };
             let forms = self.wall_clock_forms(ticks);
             let is_start_time = |word: &str| {
                 low_64_bits(word) == Some(ticks) || forms.iter().any(|form| form == word)
             };
             if words.iter().any(|word| word != pid && is_start_time(word)) {
-                return true;
+                return Some(name);
             }
         }
 
-        false
+        None
     }
 
     /// Returns a start time as `create_time()` of Python's psutil and `startInstant()` of Java
@@ -77,11 +80,14 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, expected: bool) {
+        let process = |pid: i32, ticks| {
+            (pid.to_string(), (Name { pid, command: "python3".to_owned() }, ticks))
+        };
         let identities = ProcessIdentities {
             boot_seconds: 1_767_225_600,
-            start_ticks: BTreeMap::from([("1".into(), 2_449_400), ("4321".into(), 2_449_456)]),
+            start_ticks: BTreeMap::from([process(1, 2_449_400), process(4321, 2_449_456)]),
         };
-        assert_eq!(identities.is_any_named_in(text), expected, "{text}");
+        assert_eq!(identities.named_in(text).is_some(), expected, "{text}");
         assert!(!expected || !possible_pids(text).is_empty(), "{text}");
     }
 

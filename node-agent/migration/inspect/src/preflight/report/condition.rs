@@ -107,7 +107,7 @@ pub enum ProcessCondition {
          in a volume"
     )]
     PartlyRead(String),
-    /// This open file names a process by its start time, which a restore changes.
+    /// This file names a process by its start time, which a restore changes.
     #[error(
         "holds the lock file {0}, which names a start time, and would look stale after a \
          restore: have the application release the lock or use flock (for Python's filelock: \
