@@ -179,7 +179,7 @@ programs: caddy ## migrate real applications under load, ten times each (docs/co
 	$(call from_conda,cargo-nextest)
 	$(AS_ROOT) cargo nextest run --locked --release --workspace --test programs --profile programs --no-fail-fast
 
-lint: console ## formatting, spelling, retired words, protos, TypeScript and clippy, with warnings denied
+lint: packages console ## formatting, spelling, retired words, protos, TypeScript and clippy, with warnings denied
 	command -v typos >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet typos; } \
 		|| cargo install --locked --root $(TOOLS) typos-cli
 	typos
@@ -196,7 +196,7 @@ record-protos: ## at a release, record the protos that `make lint` compares late
 	cp -r proto/dray $(RELEASED_PROTOS)
 	find $(RELEASED_PROTOS) -name '*.proto' -exec sed -i -e '\|^ *//|d' -e '/^$$/d' {} +
 
-lint-docs: ## rustdoc, with warnings denied
+lint-docs: packages ## rustdoc, with warnings denied
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' cargo doc --locked --workspace --no-deps --document-private-items
 
 check: lint lint-docs ## both lints, the licences and sources of dependencies, and the GitHub workflows
