@@ -245,32 +245,36 @@ impl ClusterModel {
             }
         }
 
-        for migration in done.iter() {
-            self.complete(migration);
+        for members in done.chunk_by(|one, other| one.group.is_some() && one.group == other.group) {
+            self.complete(members);
         }
 
         done
     }
 
-    fn complete(&mut self, migration: &Migration) {
-        let id = migration.id;
-        let source = &migration.source;
-        let target = &migration.target;
+    /// Completes a single migration, or all members of a group.
+    fn complete(&mut self, members: &[Migration]) {
+        let nodes = members.iter().flat_map(|member| [&member.source, &member.target]);
         self.must(Op::ReserveMigration {
-            id,
-            limits: [source, target].map(|node| (node.clone(), u32::MAX)).into(),
+            id: members[0].id,
+            limits: nodes.map(|node| (node.clone(), u32::MAX)).collect(),
             link_limit: None,
         });
 
-        let report = |side, milestone| {
+        let report = |id, side, milestone| {
             vec![MigrationReport { migration: id, side, milestone, stats: Default::default() }]
         };
         for milestone in [Milestone::Prepared, Milestone::Restored, Milestone::Resumed] {
-            self.report(target, Vec::new(), report(Side::Target, milestone));
+            for Migration { id, target, .. } in members {
+                self.report(target, Vec::new(), report(*id, Side::Target, milestone.clone()));
+            }
         }
 
-        self.report(source, Vec::new(), report(Side::Source, Milestone::Cleaned));
-        assert!(self.state.migration(id).is_none_or(|over| over.phase == MigrationPhase::Cleaned));
+        for Migration { id, source, .. } in members {
+            self.report(source, Vec::new(), report(*id, Side::Source, Milestone::Cleaned));
+            let ended = self.state.migration(*id);
+            assert!(ended.is_none_or(|ended| ended.phase == MigrationPhase::Cleaned));
+        }
     }
 }
 

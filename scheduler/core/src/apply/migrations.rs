@@ -14,7 +14,8 @@ use crate::migration_group::{self, LimitScope, can_start, may_be_extended, may_b
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::{
-    ClusterSnapshot, FeasibleMigration, TargetSelection, check_affinity_group, check_migrations,
+    ClusterSnapshot, FeasibleMigration, Horizon, TargetSelection, check_affinity_group,
+    check_migrations,
 };
 use crate::refusal::Refusal;
 use crate::state::{MigrationResult, State};
@@ -76,23 +77,49 @@ pub(super) fn rebalance(
 }
 
 /// Returns a planned migration and those of `plan` that its task needs for `affinity.with`, or none
-/// unless all of them are possible. One that has been requested already isn't possible again.
+/// unless all of them are possible. They are followed by the possible ones that need any of them.
+/// One that has been requested already isn't possible again.
 fn possible_migrations(
     state: &State,
     plan: &[PlannedMigration],
     planned: &PlannedMigration,
 ) -> Vec<(TaskId, FeasibleMigration)> {
     let Some(task) = state.task(&planned.task) else { return Vec::new() };
-    let available: Vec<&Task> = plan
+    let target = &planned.target;
+    let mut available: Vec<&Task> = plan
         .iter()
-        .filter(|other| other.target == planned.target)
+        .filter(|other| other.target == *target)
         .filter_map(|other| state.task(&other.task))
         .collect();
 
     let mut snapshot = ClusterSnapshot::new(state);
     let overrides = MigrationOverrides::default();
-    check_affinity_group(&mut snapshot, task, &available, &planned.target, &overrides)
-        .unwrap_or_default()
+    let mut members = Vec::new();
+    let mut next = Some(task);
+    while let Some(task) = next {
+        let mut trial = snapshot.clone();
+        if let Ok(group) = check_affinity_group(&mut trial, task, &available, target, &overrides) {
+            snapshot = trial;
+            members.extend(group);
+        }
+
+        available.retain(|other| {
+            other.id != task.id && members.iter().all(|(member, _)| *member != other.id)
+        });
+        next = available.iter().copied().find(|other| {
+            members.iter().any(|(member, _)| relies_on_arrival(state, other, member, target))
+        });
+    }
+
+    members
+}
+
+/// Whether `task` would violate its `affinity.with` on `target`, unless `partner` migrates there.
+fn relies_on_arrival(state: &State, task: &Task, partner: &TaskId, target: &NodeName) -> bool {
+    let Some(template) = state.template_of(task) else { return false };
+    template.affinity.with.contains(&partner.workload)
+        && ClusterSnapshot::new(state).count(target, &partner.workload, Horizon::AfterDepartures)
+            == 0
 }
 
 /// Stores new migrations that are committed or aborted together, and returns their IDs.

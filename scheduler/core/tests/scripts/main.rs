@@ -237,6 +237,32 @@ fn balancer_migrates_an_affinity_group_as_a_whole_or_not_at_all() {
 }
 
 #[test]
+fn balancer_groups_all_tasks_that_need_the_same_partner() {
+    let mut harness = Harness::new();
+    for command in [
+        "node node-1 tracking=wp",
+        "import node-1 redis:7 sha256:a",
+        "apply cache",
+        "apply web with=cache replicas=2",
+        "settle",
+        "run node-1",
+        "node node-2 tracking=wp",
+        "taint node-1 add=gpu",
+        "measure 10",
+        "round",
+        "abort m-1 canceled",
+    ] {
+        harness.run(command);
+    }
+
+    let migrations = harness.run("migrations");
+    assert_eq!(migrations.len(), 3, "{migrations:?}");
+    for migration in &migrations {
+        assert!(migration.contains("of g-1") && migration.contains("Aborted"), "{migrations:?}");
+    }
+}
+
+#[test]
 fn etags_change_with_requests_but_not_with_status() {
     let mut harness = with_checkpoint_policy("apply redis volume=/data loss=wait");
     for command in ["node node-2", "checkpoint redis-0 mine"] {
