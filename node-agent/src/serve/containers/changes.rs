@@ -128,7 +128,7 @@ async fn read_writable_layer<T: Send + 'static>(
 
 /// Packs the writable layer into `layer`, and returns that file ready to be read.
 fn pack_layer(written: &WritableLayer, mut layer: LayerFile) -> Result<LayerFile> {
-    // Refuse before writing anything: once the disk is down to its reserve, the agent kills
+    // Refuse before writing anything: once half of the disk's reserve is gone, the agent kills
     // containers.
     written
         .check_size(|size_bytes| layer.check_fits(size_bytes))
