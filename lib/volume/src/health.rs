@@ -15,7 +15,7 @@ use dray_linux::inodes::ext4_settings;
 use crate::blocks::BLOCK_BYTES;
 use crate::error::failed;
 use crate::loop_device::open_by_number;
-use crate::mount::{MountError, open_volume};
+use crate::mount::{MountError, open_volume, pin_volume};
 
 /// Whether the ext4 at a mount point has lost a write since it was mounted, after which it takes no
 /// more.
@@ -28,24 +28,28 @@ pub fn has_lost_writes(mount_point: &Path) -> Result<bool, MountError> {
 
     // Kernels after 6.18 may abort the journal with the error number 0. They count that error, and
     // then fail to sync a directory.
-    if ext4.has_errors()? && ext4.root.sync_all().is_err() {
-        return Ok(true);
+    if ext4.has_errors()? {
+        let (root, _) = open_volume(mount_point)?;
+        if root.sync_all().is_err() {
+            return Ok(true);
+        }
     }
+
     ext4.has_journal_error()
 }
 
 /// An ext4 that is mounted from a loop device.
 pub(crate) struct MountedExt4<'a> {
     mount_point: &'a Path,
-    /// The open root directory keeps the device from getting another image.
-    root: File,
+    /// The pinned root directory keeps the device from getting another image.
+    _root: File,
     device: u64,
 }
 
 impl<'a> MountedExt4<'a> {
     pub(crate) fn open(mount_point: &'a Path) -> Result<Self, MountError> {
-        let (root, device) = open_volume(mount_point)?;
-        Ok(Self { mount_point, root, device })
+        let (root, device) = pin_volume(mount_point)?;
+        Ok(Self { mount_point, _root: root, device })
     }
 
     /// Whether the file system has counted an error, in this mount or an earlier one.

@@ -17,8 +17,8 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::fs::{
-    AtFlags, FallocateFlags, StatxAttributes, StatxFlags, fallocate, fstatvfs, makedev, statx,
-    syncfs,
+    AtFlags, FallocateFlags, Mode, OFlags, StatxAttributes, StatxFlags, fallocate, fstatvfs,
+    makedev, statx, syncfs,
 };
 use rustix::io::Errno;
 use rustix::mount::{
@@ -220,7 +220,7 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
 /// Returns `NotMounted` if no volume is mounted at `dir`, and `Failed` if `dir` or `image` is
 /// missing.
 pub fn usage(image: &Path, dir: &Path) -> Result<FilesystemUsage, MountError> {
-    let (volume, _) = open_volume(dir)?;
+    let (volume, _) = pin_volume(dir)?;
     let sizes = fstatvfs(&volume).map_err(failed("query the usage of", dir))?;
     let disk = rustix::fs::stat(image).map_err(failed("stat", image))?;
     Ok(FilesystemUsage {
@@ -352,7 +352,18 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Opens the root directory of a mounted volume and returns it with its device number. Rejects any
 /// other directory, because freezing the node's own file system would hang the node.
 pub(crate) fn open_volume(dir: &Path) -> Result<(File, u64), MountError> {
-    let directory = File::open(dir).map_err(failed("open", dir))?;
+    open_root(dir, OFlags::RDONLY)
+}
+
+/// Like [`open_volume`], but only for queries. A task that watches the directory with inotify gets
+/// no event.
+pub(crate) fn pin_volume(dir: &Path) -> Result<(File, u64), MountError> {
+    open_root(dir, OFlags::PATH)
+}
+
+fn open_root(dir: &Path, flags: OFlags) -> Result<(File, u64), MountError> {
+    let opened = rustix::fs::open(dir, flags | OFlags::CLOEXEC, Mode::empty());
+    let directory = File::from(opened.map_err(failed("open", dir))?);
     match mounted_device(&directory).map_err(failed("stat", dir))? {
         Some(number) if rustix::fs::major(number) == LOOP_MAJOR => Ok((directory, number)),
         Some(_) | None => Err(MountError::NotMounted { dir: dir.to_owned() }),

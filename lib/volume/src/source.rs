@@ -30,7 +30,7 @@ use crate::extents::Extents;
 use crate::image_reader::{ImageReader, drop_page_cache, open};
 use crate::link::{FileStamp, LinkId, LinkState, ReplicaLink};
 use crate::loop_device::{LoopDevice, attachment_number};
-use crate::mount::{MountError, VolumeFreezeGuard, open_volume, sync};
+use crate::mount::{MountError, VolumeFreezeGuard, pin_volume, sync};
 use crate::stream::{RecordWriter, StreamRecord};
 use crate::tracker::{Activity, TRACE_BUFFER_KIB, TrackError, TrackingGap, WriteTracker};
 
@@ -137,7 +137,7 @@ impl BlockSender {
     }
 
     fn open_with_buffer(path: &Path, dir: &Path, buffer_kib: u32) -> Result<Self, SendError> {
-        let (_, device_number) = open_volume(dir)?;
+        let (_, device_number) = pin_volume(dir)?;
         if LoopDevice::find(path)?.is_none_or(|device| device.number != device_number) {
             return Err(SendError::OtherVolume { image: path.to_owned(), dir: dir.to_owned() });
         }
@@ -196,7 +196,7 @@ impl BlockSender {
 
     /// Whether the volume is still mounted from the tracked device.
     pub fn is_current(&self) -> bool {
-        open_volume(&self.dir).is_ok_and(|(_, number)| self.tracks(number))
+        pin_volume(&self.dir).is_ok_and(|(_, number)| self.tracks(number))
     }
 
     /// Returns the link to offer to a replica, if no write has been missed. [`Self::resync`] must
@@ -462,7 +462,7 @@ impl BlockSender {
         &mut self,
         activity: Activity,
     ) -> Result<(u64, Option<TrackingGap>), SendError> {
-        if !self.tracks(open_volume(&self.dir)?.1) {
+        if !self.tracks(pin_volume(&self.dir)?.1) {
             return Err(SendError::OtherVolume { image: self.path.clone(), dir: self.dir.clone() });
         }
 

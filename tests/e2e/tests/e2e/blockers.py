@@ -397,10 +397,9 @@ def closed_lock_files():
 
 
 def watch_for_reads():
-    """Once /tmp/lock exists, fails if anybody has opened or listed a directory in the volume."""
-    os.mkdir("/data/watched")
+    """Once /tmp/lock exists, fails if anybody has opened or listed the volume."""
     watch, IN_ACCESS, IN_OPEN = libc.inotify_init(), 0x01, 0x20
-    assert libc.inotify_add_watch(watch, b"/data/watched", IN_ACCESS | IN_OPEN) > 0
+    assert libc.inotify_add_watch(watch, b"/data", IN_ACCESS | IN_OPEN) > 0
     while not os.path.exists("/tmp/lock"):
         yield
     assert not select.select([watch], [], [], 0)[0]

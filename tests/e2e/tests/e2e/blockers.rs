@@ -453,7 +453,7 @@ fn lock_file_with_a_start_time_blocks_migration_until_released() -> Result<()> {
 fn closed_lock_files_block_migration_and_their_search_is_not_noticed() -> Result<()> {
     with_cluster("closed-lock", TWO_NODES, |cluster| {
         cluster.import("python")?;
-        let task = &start(cluster, "closed", &["watch_for_reads", "closed_lock_files"])?;
+        let task = &start(cluster, "closed", &["closed_lock_files", "watch_for_reads"])?;
         let (_source, target) = source_and_target(cluster, task)?;
         cluster.ctl(&["migrate", task, "--dry-run"])?;
 
