@@ -17,7 +17,8 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use dray_linux::inodes::block_device_name;
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, flock, major, makedev, minor, mknodat};
@@ -101,7 +102,7 @@ impl LoopDevice {
             if let Some(device) = device {
                 return Ok(device);
             }
-            std::thread::sleep(RETRY_DELAY);
+            thread::sleep(RETRY_DELAY);
         }
 
         Self::find(image)?.ok_or(AttachError::Taken { minor: wanted })
@@ -171,7 +172,7 @@ impl LoopDevice {
             if CHOSEN_MINORS.contains(&index) {
                 // The volume that had this device may come back.
                 Self::remove_unused();
-                std::thread::sleep(RETRY_DELAY);
+                thread::sleep(RETRY_DELAY);
             } else if let Some(device) = Self::try_attach(image, index)? {
                 return Ok(device);
             }
@@ -217,9 +218,17 @@ impl LoopDevice {
         }
     }
 
-    /// Whether no file system uses the device, in any mount namespace.
-    pub(crate) fn is_unmounted(&self) -> bool {
-        File::options().read(true).custom_flags(libc::O_EXCL).open(&self.path).is_ok()
+    /// Waits until no file system uses the device, in any mount namespace. Returns whether that
+    /// happened within `timeout`.
+    pub(crate) fn wait_until_unmounted(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while File::options().read(true).custom_flags(libc::O_EXCL).open(&self.path).is_err() {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            thread::sleep(RETRY_DELAY);
+        }
+        true
     }
 
     /// Forgets what has been read from the device, for example by udev. The image may have changed

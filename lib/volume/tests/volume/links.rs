@@ -3,11 +3,15 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
 
 use dray_volume::{
     self as volume, BlockSender, LocalReplica, LoopDevice, Provisioning, ReplicaLink,
 };
 use proptest::prelude::*;
+use rustix::fs::CWD;
+use rustix::mount::{OpenTreeFlags, open_tree};
 
 use crate::replication::{receive_and_commit, resync, send_at_rest};
 use crate::test_dir::{TestDir, wait_until_detached};
@@ -93,7 +97,7 @@ fn link_survives_an_undone_snapshot() {
 fn modified_replica_is_compared() {
     let mut pair = Pair::new();
     // Older kernels take timestamps once per tick.
-    std::thread::sleep(std::time::Duration::from_millis(20));
+    thread::sleep(Duration::from_millis(20));
     overwrite(&pair.secondary.join("image"), 10 * MIB, b"damage");
 
     assert!(matches!(pair.update(&mut pair.replica()), (false, ..MIB)));
@@ -134,8 +138,16 @@ fn link_survives_swapping_roles() {
         pair.write(10 + turn);
         let old_image = pair.primary.join("image");
         let old_device = LoopDevice::find(&old_image).unwrap().unwrap();
+        // Keeps the file system alive beyond the unmount, as a starting container's namespace does.
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        let other_mount = open_tree(CWD, &pair.files, flags).unwrap();
         volume::unmount(&pair.files).unwrap();
+        let releasing = thread::spawn(move || {
+            thread::sleep(Duration::from_millis(50));
+            drop(other_mount);
+        });
         pair.sender.demote(&old_device, &pair.link);
+        releasing.join().unwrap();
         drop(old_device);
         wait_until_detached(&old_image);
 

@@ -79,9 +79,14 @@ impl LocalVolume {
 
         if let Some(shared) = links.take_sender(&self.dir)
             && let Some(device) = device
-            && let Ok(mut sender) = shared.try_lock()
         {
-            sender.demote(&device, &links.replica(&self.dir));
+            match shared.try_lock() {
+                Ok(mut sender) => sender.demote(&device, &links.replica(&self.dir)),
+                Err(_) => tracing::info!(
+                    dir = ?self.dir,
+                    "dropped a volume's link to its replica, because a transfer still uses it"
+                ),
+            }
         }
         Ok(())
     }
