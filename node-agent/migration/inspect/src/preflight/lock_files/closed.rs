@@ -16,7 +16,7 @@ use dray_fixups::watches::devices_watched_for_reads;
 use dray_linux::mount_view::MountView;
 use dray_linux::mountinfo::{self, MountEntry};
 use dray_process::locks::LockEntry;
-use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
+use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, fstat, open, openat2};
 use rustix::io::Errno;
 
 use super::{SmallText, read_pinned};
@@ -70,7 +70,7 @@ pub(super) fn read_named_like_locks(
 
 fn find_candidates(init: i32, pids: &[i32], upper_dir: &Path) -> io::Result<Vec<Candidates>> {
     let view = MountView::of(init)?;
-    let root = File::open(view.root())?;
+    let root = open(view.root(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let watched = devices_watched_for_reads(pids)?;
 
     let mut seen = BTreeSet::new();
@@ -147,17 +147,22 @@ fn has_lock_word(path: &Path) -> bool {
 }
 
 /// Pins the directory at a mount point. Returns `None` if a file is mounted there.
-fn open_mount(root: &File, point: &Path) -> io::Result<Option<OwnedFd>> {
+fn open_mount(root: &OwnedFd, point: &Path) -> io::Result<Option<OwnedFd>> {
     let path = point.strip_prefix("/").unwrap_or(point);
-    open(root, &Path::new(".").join(path), OFlags::PATH | OFlags::DIRECTORY, ResolveFlags::empty())
+    open_inside(
+        root,
+        &Path::new(".").join(path),
+        OFlags::PATH | OFlags::DIRECTORY,
+        ResolveFlags::empty(),
+    )
 }
 
 fn open_beneath(top: impl AsFd, path: &Path, flags: OFlags) -> io::Result<Option<OwnedFd>> {
-    open(top, path, flags, ResolveFlags::NO_XDEV)
+    open_inside(top, path, flags, ResolveFlags::NO_XDEV)
 }
 
 /// Returns `None` for what has been removed or replaced since it was listed, or is out of reach.
-fn open(
+fn open_inside(
     at: impl AsFd,
     path: &Path,
     flags: OFlags,
