@@ -67,7 +67,7 @@ fn ensure_flags_understood() -> io::Result<()> {
 
     programs()?;
     let has_passed = HAS_PASSED.get_or_init(|| {
-        let has_passed = self_test().unwrap_or(false);
+        let has_passed = matches_kernel(std::process::id().cast_signed()).unwrap_or(false);
         if !has_passed {
             tracing::warn!(
                 "unknown flags of memory mappings on this kernel: migrations use CRIU, and \
@@ -102,15 +102,14 @@ fn addresses(mapping: &Vma) -> String {
     format!("{:08x}-{:08x} ", mapping.start, mapping.end)
 }
 
-/// Returns whether the synthesized `smaps` of this process matches the kernel's. Retries, because
-/// other threads may change the mappings concurrently.
-fn self_test() -> io::Result<bool> {
-    let me = std::process::id().cast_signed();
+/// Returns whether the synthesized `smaps` of a process matches the kernel's. Retries, because
+/// its threads may change the mappings concurrently.
+fn matches_kernel(pid: i32) -> io::Result<bool> {
     for _ in 0..5 {
-        let real = fs::read_to_string("/proc/self/smaps")?;
+        let real = fs::read_to_string(format!("/proc/{pid}/smaps"))?;
         let is_wanted = |line: &&str| line.starts_with("VmFlags:") || line.contains('-');
         let wanted: Vec<&str> = real.lines().filter(is_wanted).map(str::trim_end).collect();
-        if let Ok(ours) = compose(me)
+        if let Ok(ours) = compose(pid)
             && ours.lines().map(str::trim_end).eq(wanted)
         {
             return Ok(true);
@@ -126,6 +125,8 @@ fn mismatch_error() -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use std::process::{Command, Stdio};
+
     use super::*;
 
     /// Runs only as root on a kernel with BTF. All supported kernels have the VMA iterator.
@@ -134,6 +135,25 @@ mod tests {
         if fs::exists("/sys/kernel/btf/vmlinux").unwrap() && nix::unistd::geteuid().is_root() {
             ensure_flags_understood().unwrap();
         }
+    }
+
+    /// The agent has such a mapping on Debian 13. Runs only as root.
+    #[test]
+    fn droppable_mapping_passes_self_test() {
+        if !nix::unistd::geteuid().is_root() {
+            return;
+        }
+
+        // System call 9 is mmap(2), here with `MAP_DROPPABLE`, which kernels before 6.11 reject.
+        let script = "syscall(9, 0, 4096, 3, 0x28, -1, 0); close STDOUT; sleep 600";
+        let mut perl = Command::new("perl");
+        let mut child = perl.args(["-e", script]).stdout(Stdio::piped()).spawn().unwrap();
+        io::read_to_string(child.stdout.take().unwrap()).unwrap();
+
+        let matches = matches_kernel(child.id().cast_signed());
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(matches.unwrap());
     }
 
     #[test]
