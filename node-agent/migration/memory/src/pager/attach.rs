@@ -53,6 +53,13 @@ pub enum AttachError {
         #[source]
         cause: InjectError,
     },
+    #[error("failed to trace process {process} in order to write its memory")]
+    Trace {
+        /// PID in the container.
+        process: u32,
+        #[source]
+        cause: InjectError,
+    },
     /// A syscall on the process's memory failed.
     #[error(transparent)]
     Os(#[from] OsError),
@@ -89,6 +96,17 @@ impl Attached {
     /// Fills the pages that must be present before the restored process runs. They must already
     /// have arrived in the page store.
     pub(super) fn fill_eager(&self, store: &UnsealedStore) -> Result<(), AttachError> {
+        let Err(error) = self.write_eager(store) else { return Ok(()) };
+
+        // With `CONFIG_PROC_MEM_FORCE_PTRACE`, as in Debian's newer kernels, only a process's
+        // tracer may write to its read-only pages. Tracing takes time, and the task is frozen.
+        tracing::debug!("writing a process's pages as its tracer, because: {error}");
+        let process = self.process.container_pid;
+        inject_syscalls(self.process.pid, |_session| Ok(self.write_eager(store)))
+            .map_err(|cause| AttachError::Trace { process, cause })?
+    }
+
+    fn write_eager(&self, store: &UnsealedStore) -> Result<(), AttachError> {
         let process = self.process;
         let memory = open_memory(process.pid).map_err(process.failed_to("open the memory"))?;
         for span in self.eager.iter() {
@@ -181,7 +199,7 @@ impl RestoredProcess {
     }
 
     /// Overwrites pages that already exist in the restored process with their content from the page
-    /// store. Writes through `/proc/PID/mem` work regardless of page protection: the kernel copies
+    /// store. A tracer's writes to `/proc/PID/mem` ignore page protection: the kernel copies
     /// private pages on write, and the shared mappings are writable.
     fn overwrite(
         &self,
