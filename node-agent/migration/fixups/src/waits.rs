@@ -5,17 +5,23 @@
 //! them, in its images and in the dumped process. It repeats other calls. This module marks a call
 //! as one of those if repeating it makes no difference. A futex wait ends with a spurious wake-up,
 //! which every caller must expect. CRIU is the threads' tracer, so it has to write their registers.
+//!
+//! A connect(2) whose handshake has completed ends with success instead of being repeated.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+use dray_linux::process::{duplicate_fd, pidfd};
 use dray_process::freezer::Freezer;
 use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
-use dray_process::interrupted::{REPEAT, REPEATED_TIMEOUT_MS_MAX, is_repeatable_epoll};
+use dray_process::interrupted::{
+    REPEAT, REPEATED_TIMEOUT_MS_MAX, is_interrupted_connect, is_repeatable_epoll,
+};
 use dray_process::kernel::KernelThread;
 use dray_process::ranges::PAGE_BYTES;
+use rustix::net::getpeername;
 use rustix::time::{ClockId, clock_gettime};
 
 /// The result of an interrupted call that is continued (`linux/errno.h`).
@@ -66,9 +72,15 @@ pub fn plan_writes(
     let writes = match InterruptedCall::of(thread)? {
         Some(call) => call.repetition(now).or_else(|| call.repeated_short_sleep(pid)),
         None => {
-            let [number, result, timeout] =
-                ["orig_ax", "ax", "r10"].map(|name| thread.register(name));
-            is_repeatable_epoll(number?, result?, timeout?).then(|| vec![(libc::RAX, REPEAT)])
+            let number = thread.register("orig_ax")?;
+            let result = thread.register("ax")?;
+            if is_interrupted_connect(number, result) {
+                let has_completed = is_connected(pid, thread.register("di")?);
+                return Ok(has_completed.then(|| vec![(libc::RAX, 0)]));
+            }
+
+            let timeout_ms = thread.register("r10")?;
+            is_repeatable_epoll(number, result, timeout_ms).then(|| vec![(libc::RAX, REPEAT)])
         }
     };
 
@@ -77,6 +89,13 @@ pub fn plan_writes(
         return Ok(None);
     }
     Ok(writes)
+}
+
+/// Whether a process's descriptor is a socket with a peer. Another thread may have closed it.
+fn is_connected(pid: i32, fd: u64) -> bool {
+    let Ok(fd) = i32::try_from(fd) else { return false };
+    let socket = pidfd(pid).and_then(|process| duplicate_fd(&process, fd));
+    socket.is_ok_and(|socket| getpeername(socket).is_ok())
 }
 
 /// Each write leaves a valid state, in case CRIU or this process dies.

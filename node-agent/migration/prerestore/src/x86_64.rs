@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use dray_fixups::waits::{CONTINUE, plan_writes};
+use dray_process::interrupted::is_interrupted_connect;
 use dray_process::interrupted::{REPEAT, is_repeatable_epoll};
 use dray_process::kernel::KernelThread;
 use dray_process::ranges::Span;
@@ -148,14 +149,9 @@ impl Registers {
     }
 
     pub(crate) fn complete_connect(&mut self, is_connected: impl Fn(i32) -> bool) {
-        const ERESTARTSYS: i64 = 512;
-
         let [number, result, fd] =
-            [libc::ORIG_RAX, libc::RAX, libc::RDI].map(|name| self.general.get(name).cast_signed());
-        if number == libc::SYS_connect
-            && result == -ERESTARTSYS
-            && i32::try_from(fd).is_ok_and(is_connected)
-        {
+            [libc::ORIG_RAX, libc::RAX, libc::RDI].map(|name| self.general.get(name));
+        if is_interrupted_connect(number, result) && i32::try_from(fd).is_ok_and(is_connected) {
             self.general.set(libc::RAX, 0);
         }
     }

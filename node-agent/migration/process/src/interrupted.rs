@@ -8,6 +8,16 @@ pub const REPEAT: i64 = -514;
 /// after which it computes the remaining time. The call then returns at most a second late.
 pub const REPEATED_TIMEOUT_MS_MAX: u32 = 1000;
 
+/// Whether a stopped thread's registers show a connect(2) that will be repeated. If its handshake
+/// has completed meanwhile, the repetition succeeds on the original socket, but fails with
+/// `EISCONN` on a restored one. So a migration must end such a call with success.
+#[must_use]
+pub fn is_interrupted_connect(number: u64, result: u64) -> bool {
+    const ERESTARTSYS: i64 = 512;
+
+    number.cast_signed() == libc::SYS_connect && result.cast_signed() == -ERESTARTSYS
+}
+
 /// Whether a stopped thread's registers show an `epoll_wait` that has failed, and can be repeated.
 #[must_use]
 pub fn is_repeatable_epoll(number: u64, result: u64, timeout_ms: u64) -> bool {

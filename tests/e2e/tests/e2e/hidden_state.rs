@@ -183,6 +183,14 @@ fn poll_and_sleep_are_not_interrupted() -> Result<()> {
 }
 
 #[test]
+fn interrupted_connects_succeed() -> Result<()> {
+    with_script("connects", include_str!("hidden_state/connects.py"), |cluster| {
+        wait_for_step(cluster, "migratable")?;
+        cluster.ctl(&["migrate", TASK, "--wait", "--engine=criu"]).map(drop)
+    })
+}
+
+#[test]
 fn watch_stays_on_its_symlink() -> Result<()> {
     with_script("symlink", include_str!("hidden_state/watches.py"), |cluster| {
         crate::side_effects::wait_for_migratable(cluster, TASK, "no")?;
