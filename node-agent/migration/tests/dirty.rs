@@ -224,6 +224,28 @@ fn reports_only_written_pages_as_dirty() {
     program.expect_line("done");
 }
 
+/// A JIT compiler changes the protection of its code like this. A small executable mapping may be
+/// a vDSO and is left to CRIU, so the target drops its pages meanwhile.
+#[test]
+fn reports_pages_that_return_from_criu_as_dirty() {
+    let mut program = TestProcess::start("obey");
+    let cgroup = Cgroup::make();
+    cgroup.take(&program);
+
+    let start: u64 = program.line().parse().expect("an address");
+    let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
+    tracker.scan().expect("scan");
+    let mut scan_after = |order| {
+        program.send_line(order);
+        program.expect_line("done");
+        tracker.scan().expect("scan").processes.remove(0)
+    };
+
+    assert!(!pages(&scan_after("make-executable 3").present, start).contains(&3));
+    assert_eq!(pages(&scan_after("make-writable 3").written, start), [3]);
+    assert_eq!(pages(&scan_after("read 3").written, start), [0; 0]);
+}
+
 /// `mremap` moves whole page tables where it can. Here the destination previously held other pages.
 #[test]
 fn reports_remapped_pages_as_dirty() {

@@ -69,6 +69,11 @@ pub fn run_commands(report: impl Fn(&str)) {
             }
         }
     };
+    let protect = |page: usize, access: MprotectFlags| {
+        let at = ptr::with_exposed_provenance_mut(mapping.start + page * PAGE);
+        // SAFETY: the page is within the mapping created above, to which no reference points.
+        unsafe { mprotect(at, PAGE, access) }.expect("mprotect");
+    };
     for page in 0..32 {
         touch(page, true);
     }
@@ -81,6 +86,8 @@ pub fn run_commands(report: impl Fn(&str)) {
         match command {
             "write" => touch(page, true),
             "read" => touch(page, false),
+            "make-executable" => protect(page, MprotectFlags::READ | MprotectFlags::EXEC),
+            "make-writable" => protect(page, MprotectFlags::READ | MprotectFlags::WRITE),
             _ => own.advise(mapping, page..page + 1, Advice::LinuxDontNeed),
         }
         report("done");

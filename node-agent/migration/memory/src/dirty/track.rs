@@ -252,8 +252,14 @@ impl DirtyPageTracker {
         let direct_read_pages = tracked.recent.pages_to_recheck(started);
         tracked.unmarked = tracked.unmarked.union(&direct_read_pages).union(&tracked.files);
 
+        // The target drops the pages of a mapping while it is left to CRIU, for example because of
+        // its protection. If the mapping returns, they must be sent again, even if they are clean.
+        let newly_covered = found.mappings.subtract(&tracked.covered);
+        tracked.covered = found.mappings.clone();
+
         // Also report the pages that an earlier, uncompleted scan found dirty, if they still exist.
-        let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));
+        let unsent = tracked.pending_dirty.union(&newly_covered).intersect(&found.present);
+        let written = found.written.union(&unsent);
         // The scan has cleared the kernel's dirty bits, so remember the pages until `complete_scan`
         // is called.
         tracked.pending_dirty = written.clone();

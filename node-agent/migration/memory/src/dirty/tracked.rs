@@ -43,6 +43,8 @@ pub(super) struct TrackedProcess {
     unregistrable: Ranges,
     /// The PFNs of the process's pages at the last soft-dirty scan.
     frames: PageFrames,
+    /// The mappings that the last scan covered.
+    pub(super) covered: Ranges,
     /// Pages that the next scan must report as dirty.
     pub(super) pending_dirty: Ranges,
     /// Pages that an in-flight direct I/O read may still write to.
