@@ -46,7 +46,7 @@ pub struct TestStep {
 
 /// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is
 /// the one that loses power; the first time, it reboots into the newer kernel.
-pub const STEPS: [TestStep; 17] = [
+pub const STEPS: [TestStep; 18] = [
     TestStep { name: kernel::ENVIRONMENT_STEP, run: kernel::check_environment },
     TestStep { name: "three commands create a cluster from the packages", run: installs },
     TestStep { name: "an image is imported and Redis runs", run: starts_redis },
@@ -73,6 +73,10 @@ pub const STEPS: [TestStep; 17] = [
     TestStep {
         name: "a task is pre-restored on an older and a newer kernel",
         run: cross_kernel::pre_restores_across_kernels,
+    },
+    TestStep {
+        name: "inaccessible memory migrates to and from the newer kernel",
+        run: cross_kernel::migrates_inaccessible_memory,
     },
     TestStep {
         name: "the source loses power during two migrations",

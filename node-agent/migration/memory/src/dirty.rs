@@ -10,7 +10,8 @@
 //! Scans cover private anonymous memory, including stacks and heaps, and anonymous shared memory
 //! ([`shared`]). In a migration ([`DirtyPageTracker::with_files`]) they also cover copy-on-write
 //! pages in private file mappings, and large [`memfds`]. Dray transfers this memory itself and
-//! excludes it from the CRIU dump ([`crate::exclude`]). CRIU dumps the rest, such as huge pages.
+//! excludes it from the CRIU dump ([`crate::exclude`]). CRIU dumps the rest, such as huge pages,
+//! and on some kernels [`inaccessible`] memory.
 //!
 //! **A page counts as dirty unless it is known to be clean.** The kernel tracks writes for each
 //! registered mapping. New or remapped mappings aren't registered, nor are those of a process
@@ -39,6 +40,7 @@ mod entries;
 mod file_checksums;
 mod frames;
 mod in_flight;
+mod inaccessible;
 pub mod maps;
 mod memfds;
 mod mmap_log;
@@ -53,6 +55,7 @@ mod tracked;
 mod writes;
 
 pub use file_checksums::{FileChecksums, FilePages};
+pub use inaccessible::is_hidden_during_dump;
 pub use memfds::{open_unnamed, skipped_memfd_bytes};
 pub use mmap_log::MmapLog;
 pub use page_checksums::{page_checksum, zero_page_checksum};

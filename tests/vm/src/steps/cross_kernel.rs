@@ -2,10 +2,13 @@
 //! warn about migrating to the older kernel.
 
 use anyhow::{Context, Result, bail, ensure};
+use serde_json::json;
 
+use super::reach::{apply, wait_for_progress};
 use crate::cluster::{SHORT_TIMEOUT, VmCluster};
 use crate::counter::GuestCounter;
 use crate::machine::{Debian, Kernel};
+use crate::payload::MOUNT;
 use crate::steps::{
     TASK, VmTestEnv, check_precopy, client_summary, migration_summary, only_runs_on, redis_address,
 };
@@ -55,17 +58,45 @@ pub(crate) fn pre_restores_across_kernels(lab: &mut VmTestEnv) -> Result<String>
         ("criu", NEW_KERNEL_NODE),
         ("prerestore", OLD_KERNEL_NODE),
     ] {
-        migrate_with(cluster, engine, target)?;
+        migrate_with(cluster, TASK, target, &format!("--engine {engine} --verify contents"))?;
     }
     Ok(client_summary(&counter.stop()?))
 }
 
+/// The kernel of Debian 13's backports shows such memory only to a process's tracer.
+pub(crate) fn migrates_inaccessible_memory(lab: &mut VmTestEnv) -> Result<String> {
+    const KEEPER: &str = "keeper-0";
+
+    lab.cluster.ensure_on()?;
+    let release = ensure_newer_kernel(lab)?;
+    let cluster = &lab.cluster;
+    cluster.ctl(&format!("image import {MOUNT}/images/python.tar"))?;
+    let command = ["/usr/bin/python3", "-c", include_str!("cross_kernel/keeps_keys.py")];
+    cluster.ctl(&format!("cordon {NEW_KERNEL_NODE}"))?;
+    apply(cluster, "keeper", "native", json!({ "image": "python:3.11", "command": command }))?;
+    let home = cluster.await_running(KEEPER, None)?.node;
+    cluster.ctl(&format!("uncordon {NEW_KERNEL_NODE}"))?;
+    wait_for_progress(cluster, KEEPER)?;
+
+    for flags in [
+        "--engine prerestore --verify contents",
+        "--engine criu --verify contents",
+        "--mode postcopy --downtime-budget 1ms",
+    ] {
+        for target in [NEW_KERNEL_NODE, &home] {
+            migrate_with(cluster, KEEPER, target, flags)?;
+            wait_for_progress(cluster, KEEPER).with_context(|| format!("{flags} to {target}"))?;
+        }
+    }
+
+    cluster.ctl("delete workload keeper")?;
+    Ok(release)
+}
+
 /// A VM's clock counts instructions, so it falls behind while the VM waits for a CPU. Pre-restore
 /// rightly refuses such a target, and only that is retried.
-fn migrate_with(cluster: &VmCluster, engine: &str, target: &str) -> Result<()> {
-    let command = format!(
-        "migrate {TASK} --to {target} --engine {engine} --verify contents --wait --timeout 4m"
-    );
+fn migrate_with(cluster: &VmCluster, task: &str, target: &str, flags: &str) -> Result<()> {
+    let command = format!("migrate {task} --to {target} {flags} --wait --timeout 4m");
     for _ in 0..SLOW_CLOCK_ATTEMPTS {
         match cluster.ctl(&command) {
             Err(error) if error.to_string().contains("a target whose clock runs slow") => {

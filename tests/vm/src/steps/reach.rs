@@ -139,7 +139,7 @@ pub(super) fn apply(
     cluster.ctl("apply --no-wait -f /tmp/manifest").map(drop)
 }
 
-fn wait_for_progress(cluster: &VmCluster, task: &str) -> Result<()> {
+pub(super) fn wait_for_progress(cluster: &VmCluster, task: &str) -> Result<()> {
     let last = || cluster.ctl(&format!("logs {task} --tail 1"));
     let before = last()?;
     wait::until_ok(&format!("{task} to compute"), LONG_TIMEOUT, || {

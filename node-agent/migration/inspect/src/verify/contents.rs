@@ -14,7 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use dray_memory::dirty::maps::may_be_old_vdso;
-use dray_memory::dirty::{PageBatch, PageReadError, read_pages};
+use dray_memory::dirty::{PageBatch, PageReadError, is_hidden_during_dump, read_pages};
 use dray_process::bounded;
 use dray_process::checksums::{Checksums, for_each_extent};
 use dray_process::maps::{MapsLine, map_files_path};
@@ -32,8 +32,8 @@ use crate::proc::ProcDir;
 pub(super) struct ContentChecksums {
     sums: Checksums,
     /// Container PID, start and end of each memory mapping that isn't checksummed because the
-    /// source node's kernel owns it, such as the vDSO. CRIU may rewrite these mappings on the
-    /// target node.
+    /// source node's kernel owns it, such as the vDSO, or hides it. CRIU may rewrite the former on
+    /// the target node.
     skipped: Vec<(u32, u64, u64)>,
 }
 
@@ -122,8 +122,10 @@ impl ChecksumPass<'_> {
             let is_old_vdso =
                 self.side == Side::Source && may_be_old_vdso(permissions, mapping.line.name, span);
             let is_shared = permissions.ends_with('s');
+            let is_unreadable =
+                self.side == Side::Source && !is_shared && is_hidden_during_dump(&mapping.line);
 
-            if mapping.belongs_to_kernel() || is_old_vdso {
+            if mapping.belongs_to_kernel() || is_old_vdso || is_unreadable {
                 self.contents.skipped.push((process.id, span.start, span.end));
             } else if is_shared {
                 self.add_shared_mapping(&name, pid, &mapping)?;

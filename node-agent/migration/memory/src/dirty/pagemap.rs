@@ -203,6 +203,15 @@ impl Pagemap {
 }
 
 impl ScannedPages {
+    /// Makes the result look as if the scan hadn't covered `mappings`.
+    pub(super) fn omit(&mut self, mappings: &Ranges) {
+        for span in mappings.iter() {
+            self.mappings.remove(span);
+            self.present.remove(span);
+            self.written.remove(span);
+        }
+    }
+
     fn add(&mut self, present: &Ranges, written: &Ranges) {
         for span in present.iter() {
             self.present.insert(span);

@@ -10,6 +10,8 @@ use std::os::unix::fs::FileExt;
 use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 use thiserror::Error;
 
+use super::inaccessible::{NEEDS_TRACER, as_tracer};
+
 /// Maximum number of bytes per read of another process's memory. They fit in the CPU's cache.
 const BATCH_BYTES: u64 = 256 << 10;
 
@@ -94,8 +96,8 @@ pub fn read_pages<E>(
     let mut read = PageReadOutcome::default();
     for piece in pages.iter().flat_map(pieces) {
         let content = &mut buffer[..size(piece.bytes())];
-        let unread =
-            copy(&memory, piece, content).map_err(|cause| PageReadError::Process { pid, cause })?;
+        let unread = copy_even_inaccessible(pid, &memory, piece, content)
+            .map_err(|cause| PageReadError::Process { pid, cause })?;
         read.deliver(runs(piece, content, &unread, files), content, sink)?;
     }
 
@@ -202,6 +204,21 @@ fn runs(span: Span, content: &[u8], unread: &Ranges, files: &Ranges) -> Vec<(Pag
     }
 
     runs
+}
+
+/// Like [`copy`], but tries again as the process's tracer if that may help.
+fn copy_even_inaccessible(
+    pid: i32,
+    memory: &File,
+    span: Span,
+    into: &mut [u8],
+) -> io::Result<Ranges> {
+    let unread = copy(memory, span, into)?;
+    if unread.is_empty() || !*NEEDS_TRACER {
+        return Ok(unread);
+    }
+
+    as_tracer(pid, || copy(memory, span, into)).unwrap_or(Ok(unread))
 }
 
 /// Reads a range from `/proc/PID/mem`, falling back to single pages if part of it is unreadable.

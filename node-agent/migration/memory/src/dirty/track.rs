@@ -13,6 +13,7 @@ use dray_process::ranges::Ranges;
 use dray_process::threads::map_in_parallel;
 
 use super::direct::wait_for_reads;
+use super::inaccessible;
 use super::maps::is_shared_memory;
 use super::memfds::Memfds;
 use super::process::{ProcessIdentity, sharing_address_space};
@@ -246,6 +247,7 @@ impl DirtyPageTracker {
         if self.with_files {
             tracked.scan_file_mappings(pid, &mut found)?;
         }
+        found.omit(&inaccessible::left_to_criu(pid, &found.present)?);
 
         // The targets of direct reads and the pages of private file mappings can change without
         // being marked dirty. Add them to `unmarked`, the pages that `complete_scan` must checksum.

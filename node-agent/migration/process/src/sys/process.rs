@@ -1,9 +1,24 @@
-//! Compares address spaces and open files (kcmp(2)) and controls System V shared memory segments
-//! (shmctl(2)).
+//! Compares address spaces and open files (kcmp(2)), controls System V shared memory segments
+//! (shmctl(2)), and reserves addresses.
 
 use std::cmp::Ordering;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
+use std::ptr::null_mut;
+
+use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
+
+use crate::ranges::PAGE;
+
+/// Maps a page without any access (`PROT_NONE`) for good, and returns its address.
+///
+/// # Errors
+/// Fails with `ENOMEM` if the process has too many mappings.
+pub fn reserve_inaccessible_page() -> io::Result<u64> {
+    // SAFETY: the kernel chooses an unused address.
+    let page = unsafe { mmap_anonymous(null_mut(), PAGE, ProtFlags::empty(), MapFlags::PRIVATE) }?;
+    Ok(page.addr() as u64)
+}
 
 /// Compares the address spaces of two processes. Returns `Equal` if they share one; otherwise the
 /// order is arbitrary but stable.
@@ -91,6 +106,6 @@ fn compare([one, other]: [i32; 2], kind: i32, indices: [i32; 2]) -> io::Result<O
 /// not change it.
 pub fn control_segment(id: i32, command: i32) -> io::Result<()> {
     // SAFETY: with a null buffer, the call accesses no memory in this process.
-    nix::errno::Errno::result(unsafe { libc::shmctl(id, command, std::ptr::null_mut()) })?;
+    nix::errno::Errno::result(unsafe { libc::shmctl(id, command, null_mut()) })?;
     Ok(())
 }
