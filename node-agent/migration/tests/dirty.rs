@@ -224,26 +224,68 @@ fn reports_only_written_pages_as_dirty() {
     program.expect_line("done");
 }
 
-/// A JIT compiler changes the protection of its code like this. A small executable mapping may be
-/// a vDSO and is left to CRIU, so the target drops its pages meanwhile.
-#[test]
-fn reports_pages_that_return_from_criu_as_dirty() {
+/// Starts a process that changes a mapping of 64 pages on command, and scans it once. Passes a
+/// function that gives a command, the tracker, and the mapping's address to `test`.
+fn with_obedient_process(test: impl FnOnce(&mut dyn FnMut(&str), &mut DirtyPageTracker, u64)) {
     let mut program = TestProcess::start("obey");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
 
-    let start: u64 = program.line().parse().expect("an address");
+    let start = program.line().parse().expect("an address");
     let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     tracker.scan().expect("scan");
-    let mut scan_after = |order| {
-        program.send_line(order);
+    let mut order = |command: &str| {
+        program.send_line(command);
         program.expect_line("done");
-        tracker.scan().expect("scan").processes.remove(0)
     };
+    test(&mut order, &mut tracker, start);
+}
 
-    assert!(!pages(&scan_after("make-executable 3").present, start).contains(&3));
-    assert_eq!(pages(&scan_after("make-writable 3").written, start), [3]);
-    assert_eq!(pages(&scan_after("read 3").written, start), [0; 0]);
+fn scan_one(tracker: &mut DirtyPageTracker) -> ProcessScan {
+    tracker.scan().expect("scan").processes.remove(0)
+}
+
+/// A JIT compiler changes the protection of its code like this. A small executable mapping may be
+/// a vDSO and is left to CRIU, so the target drops its pages meanwhile.
+#[test]
+fn reports_pages_that_return_from_criu_as_dirty() {
+    with_obedient_process(|order, tracker, start| {
+        order("make-executable 3");
+        assert!(!pages(&scan_one(tracker).present, start).contains(&3));
+
+        order("make-writable 3");
+        assert_eq!(pages(&scan_one(tracker).written, start), [3]);
+        assert_eq!(pages(&scan_one(tracker).written, start), [0; 0]);
+    });
+}
+
+/// The target still has the earlier mapping's content there.
+#[test]
+fn reports_zero_pages_of_new_shared_memory_as_dirty() {
+    with_obedient_process(|order, tracker, start| {
+        order("share 0");
+        order("read 3");
+        assert_eq!(pages(&scan_one(tracker).written, start), [3]);
+        assert_eq!(pages(&scan_one(tracker).written, start), [0; 0]);
+    });
+}
+
+#[test]
+fn reports_shared_memory_as_dirty_after_a_scan_has_missed_it() {
+    with_obedient_process(|order, tracker, start| {
+        order("share 0");
+        order("write 3");
+        Target::default().apply(&tracker.scan().expect("scan"), tracker, false);
+
+        // This splits the mapping between the two phases of a scan.
+        let mut scan = tracker.scan_dirty_bits().expect("scan");
+        order("make-executable 9");
+        tracker.complete_scan(&mut scan).expect("scan");
+        assert_eq!(pages(&scan.processes[0].present, start), [0; 0]);
+
+        order("make-writable 9");
+        assert_eq!(pages(&scan_one(tracker).written, start), [3]);
+    });
 }
 
 /// `mremap` moves whole page tables where it can. Here the destination previously held other pages.

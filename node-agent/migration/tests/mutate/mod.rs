@@ -74,6 +74,12 @@ pub fn run_commands(report: impl Fn(&str)) {
         // SAFETY: the page is within the mapping created above, to which no reference points.
         unsafe { mprotect(at, PAGE, access) }.expect("mprotect");
     };
+    let replace_by_shared_memory = || {
+        let at = ptr::with_exposed_provenance_mut(mapping.start);
+        // SAFETY: this replaces the mapping created above, to which no reference points.
+        unsafe { mmap_anonymous(at, 64 * PAGE, access, MapFlags::SHARED | MapFlags::FIXED) }
+            .expect("mmap");
+    };
     for page in 0..32 {
         touch(page, true);
     }
@@ -86,6 +92,7 @@ pub fn run_commands(report: impl Fn(&str)) {
         match command {
             "write" => touch(page, true),
             "read" => touch(page, false),
+            "share" => replace_by_shared_memory(),
             "make-executable" => protect(page, MprotectFlags::READ | MprotectFlags::EXEC),
             "make-writable" => protect(page, MprotectFlags::READ | MprotectFlags::WRITE),
             _ => own.advise(mapping, page..page + 1, Advice::LinuxDontNeed),

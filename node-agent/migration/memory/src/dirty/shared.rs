@@ -34,8 +34,9 @@ struct Segment {
     pid: i32,
     /// The shared memory segment's address range in process `pid`.
     span: Span,
-    /// Checksums of the pages as last sent to the migration's target node.
-    sums: FileChecksums,
+    /// Checksums of the pages as last sent to the migration's target node. `None` if that is
+    /// unknown: the target may have nothing at these addresses, or the pages of an earlier mapping.
+    sums: Option<FileChecksums>,
 }
 
 impl SharedMemory {
@@ -62,19 +63,21 @@ impl SharedMemory {
                     continue;
                 }
 
+                let mut segment = Segment { pid: scan.pid, span: mapped.span, sums: None };
+                if !segment.is_transferable().unwrap_or(false) {
+                    continue;
+                }
+
                 // The old checksums hold only if the target already has this process (it isn't
                 // `fresh`), with the segment at the same address.
-                let sums = match previous_segments.remove(&mapped.id) {
-                    Some(old) if !scan.fresh && old.pid == scan.pid && old.span == mapped.span => {
-                        old.sums
-                    }
-                    _ => FileChecksums::default(),
-                };
-                let segment = Segment { pid: scan.pid, span: mapped.span, sums };
-                if let Ok(true) = segment.is_transferable() {
-                    scan.mappings.insert(segment.span);
-                    self.segments.insert(mapped.id, segment);
+                if let Some(old) = previous_segments.remove(&mapped.id)
+                    && !scan.fresh
+                    && (old.pid, old.span) == (segment.pid, segment.span)
+                {
+                    segment.sums = old.sums;
                 }
+                scan.mappings.insert(segment.span);
+                self.segments.insert(mapped.id, segment);
             }
         }
     }
@@ -124,8 +127,9 @@ impl SharedMemory {
         let holds = |segment: &&mut Segment| {
             segment.pid == pid && (segment.span.start..segment.span.end).contains(&address)
         };
-        if let Some(segment) = self.segments.values_mut().find(holds) {
-            segment.sums.record(address - segment.span.start, checksum());
+        if let Some(Segment { span, sums: Some(sums), .. }) = self.segments.values_mut().find(holds)
+        {
+            sums.record(address - span.start, checksum());
         }
     }
 }
@@ -151,13 +155,20 @@ impl Segment {
     /// Compares the shared memory segment with the checksums of what the target node has, and adds
     /// its present and dirty pages to `found`.
     fn scan(&mut self, found: &mut ProcessScan) -> io::Result<()> {
+        // After an error, the scan lacks the segment, so the target drops its pages.
+        let known_sums = self.sums.take();
+        let is_target_known = known_sums.is_some();
+        let mut sums = known_sums.unwrap_or_default();
+
         let (file, pages) = self.open()?;
         // The file may have grown beyond the mapping since the segment was found.
         let pages = pages.min(bytes_to_pages(self.span.bytes()));
-        let pages = self.sums.compare(&file, pages, None)?;
+        let pages = sums.compare(&file, pages, None)?;
+        self.sums = Some(sums);
 
+        let written = if is_target_known { &pages.written } else { &pages.present };
         found.present = found.present.union(&self.addresses(&pages.present));
-        found.written = found.written.union(&self.addresses(&pages.written));
+        found.written = found.written.union(&self.addresses(written));
 
         Ok(())
     }
@@ -195,7 +206,7 @@ mod tests {
 
         let pid = holder.id().cast_signed();
         let span = Span::new(start, start + PAGE_BYTES);
-        let opened = Segment { pid, span, sums: FileChecksums::default() }.open();
+        let opened = Segment { pid, span, sums: None }.open();
         holder.kill().unwrap();
         holder.wait().unwrap();
 
