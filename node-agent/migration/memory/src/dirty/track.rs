@@ -269,7 +269,7 @@ impl DirtyPageTracker {
         // A direct read may still be writing to the pages that were just found dirty, so record
         // them for the next scans to recheck.
         if !frozen {
-            tracked.recent.note_scan(&[pid], &found.written);
+            tracked.recent.note_scan(&[pid], &written);
         }
 
         let process = identity.process;

@@ -73,7 +73,12 @@ impl TrackedProcess {
         let files =
             maps::private_file_mappings(&bounded::read_to_string(format!("/proc/{pid}/maps"))?);
         Pagemap::open(pid)?.scan_file_mappings(&files, found)?;
-        self.files = files.into_iter().collect();
+
+        // What was known of anonymous memory doesn't hold for a file that has replaced it: a page
+        // that the target lacks no longer reads as zeros there.
+        let files: Ranges = files.into_iter().collect();
+        self.covered = self.covered.subtract(&files.subtract(&self.files));
+        self.files = files;
         Ok(())
     }
 
