@@ -272,6 +272,7 @@ impl PreparedRestore {
             zombies: dray_criu::zombies::exit_statuses(&self.spec.images)?,
             added_restrictions,
             cgroups: manifest.cgroups,
+            interruptible_calls: manifest.interruptible_calls,
         };
 
         let mut run = RestoreRun::new(&self.spec, inputs, criu_pid, self.main_init, hook);

@@ -22,6 +22,7 @@ pub mod registers;
 pub mod rpc;
 pub mod session;
 mod sys;
+pub mod timers;
 pub mod wire;
 pub mod zombies;
 

@@ -82,7 +82,7 @@ messages! {
         /// A zombie has none.
         optional registers, set_registers: Registers<'a> = 2;
         /// Only the main thread has this field.
-        required task: Task<'a> = 3;
+        required task, set_task: Task<'a> = 3;
         required thread, set_thread: Thread<'a> = 5;
     }
 
@@ -90,10 +90,42 @@ messages! {
     Task<'a> {
         required state: u32 = 1;
         required exit_status: u32 = 2;
+        required timers, set_timers: Timers<'a> = 7;
         required limits: Limits<'a> = 8;
+        optional pending_signals: SignalQueue<'a> = 10;
         /// CRIU prefers the legacy fields to those of [`Thread`].
         optional legacy_seccomp_mode: u64 = 11;
         optional legacy_seccomp_filter: u64 = 12;
+    }
+
+    /// `task_timers_entry`.
+    Timers<'a> {
+        required real, set_real: IntervalTimer<'a> = 1;
+        editable posix, edit_posix: PosixTimer<'a> = 4;
+    }
+
+    /// `itimer_entry`.
+    IntervalTimer<'a> {
+        required seconds_left: u64 = 3;
+        required microseconds_left, set_microseconds_left: u64 = 4;
+    }
+
+    /// `posix_timer_entry`.
+    PosixTimer<'a> {
+        required id: u32 = 1;
+        required seconds_left: u64 = 9;
+        required nanoseconds_left, set_nanoseconds_left: u64 = 10;
+    }
+
+    /// `signal_queue_entry`.
+    SignalQueue<'a> {
+        repeated signals: QueuedSignal<'a> = 1;
+    }
+
+    /// `siginfo_entry`.
+    QueuedSignal<'a> {
+        /// A `siginfo_t`.
+        required info: &[u8] = 1;
     }
 
     /// `task_rlimits_entry`.
@@ -110,6 +142,7 @@ messages! {
     /// `thread_core_entry`.
     Thread<'a> {
         required parent_death_signal, set_parent_death_signal: u32 = 8;
+        optional pending_signals: SignalQueue<'a> = 9;
         required credentials: Credentials<'a> = 10;
         required seccomp_mode: u32 = 11;
         /// The index of the thread's oldest filter in [`Seccomp::filters`].

@@ -5,6 +5,7 @@ pub mod cgroups;
 pub mod chroot;
 pub mod locks;
 pub mod loopback;
+pub mod signals;
 pub mod sockets;
 mod syscall_entry;
 pub mod terminals;

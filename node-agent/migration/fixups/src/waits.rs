@@ -30,7 +30,7 @@ pub const CONTINUE: i64 = -516;
 /// Set beside the count of a saved poll's descriptors if it has a deadline.
 const HAS_TIMEOUT: u64 = 1 << 32;
 
-/// Registers, and the values to write to them in this order.
+/// Registers, and the values to write to them.
 pub type RegisterWrites = Vec<(i32, i64)>;
 
 /// A system call that the kernel would continue.
@@ -53,11 +53,20 @@ pub fn repeat_interrupted(criu: i32, freezer: &Freezer) -> io::Result<()> {
     for pid in freezer.pids().map_err(io::Error::other)? {
         calls.extend(KernelThread::select(pid, |thread| plan_writes(pid, thread, now))?);
     }
-    if calls.is_empty() {
+
+    write_registers(criu, &calls)
+}
+
+/// Has `criu` write the registers of threads that it traces, by their host IDs.
+pub(crate) fn write_registers(criu: i32, threads: &[(i32, RegisterWrites)]) -> io::Result<()> {
+    if threads.is_empty() {
         return Ok(());
     }
 
-    inject_syscalls(criu, |session| mark(session, &calls)).map_err(io::Error::other)
+    let write_all = |criu: &mut InjectionSession, page| {
+        threads.iter().try_for_each(|(tid, writes)| write_at_once(criu, page, *tid, writes))
+    };
+    inject_syscalls(criu, |session| session.with_scratch_page(write_all)).map_err(io::Error::other)
 }
 
 /// Returns how a stopped thread can repeat its call on another node. `now` is `CLOCK_MONOTONIC`.
@@ -98,16 +107,21 @@ fn is_connected(pid: i32, fd: u64) -> bool {
     socket.is_ok_and(|socket| getpeername(socket).is_ok())
 }
 
-/// Each write leaves a valid state, in case CRIU or this process dies.
-fn mark(criu: &mut InjectionSession, calls: &[(i32, RegisterWrites)]) -> Result<(), InjectError> {
-    for &(tid, ref writes) in calls {
-        for &(register, value) in writes {
-            let arguments =
-                [libc::PTRACE_POKEUSER.into(), tid.into(), i64::from(register) * 8, value, 0, 0];
-            criu.syscall(libc::SYS_ptrace, arguments.map(i64::cast_unsigned))?;
-        }
+/// Makes all of a thread's writes in one step, in case CRIU or this process dies. `page` is scratch
+/// memory in CRIU.
+fn write_at_once(
+    criu: &mut InjectionSession,
+    page: u64,
+    tid: i32,
+    writes: &RegisterWrites,
+) -> Result<(), InjectError> {
+    let request = |number: u32| [number.into(), tid.unsigned_abs().into(), 0, page, 0, 0];
+
+    criu.syscall(libc::SYS_ptrace, request(libc::PTRACE_GETREGS))?;
+    for &(register, value) in writes {
+        criu.write(page + u64::from(register.unsigned_abs()) * 8, &value.to_ne_bytes())?;
     }
-    Ok(())
+    criu.syscall(libc::SYS_ptrace, request(libc::PTRACE_SETREGS)).map(drop)
 }
 
 impl InterruptedCall {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use dray_fixups::cgroups::CgroupTree;
 use dray_fixups::locks::HeldLock;
+use dray_fixups::signals::InterruptibleCall;
 use dray_fixups::terminals::Terminal;
 use dray_fixups::vdso::HandlerReturns;
 use dray_linux::error::{OsContext, OsError};
@@ -56,6 +57,8 @@ pub struct DumpManifest {
     pub cgroups: CgroupTree,
     #[serde(default)]
     pub handler_returns: HandlerReturns,
+    #[serde(default)]
+    pub interruptible_calls: BTreeSet<InterruptibleCall>,
 }
 
 /// An error writing, reading or applying a dump manifest, Dray's metadata file among CRIU's images.
@@ -92,6 +95,7 @@ impl DumpManifest {
             terminals: Vec::new(),
             cgroups: CgroupTree::default(),
             handler_returns: HandlerReturns::new(),
+            interruptible_calls: BTreeSet::new(),
         }
     }
 

@@ -8,7 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use dray_linux::clock::ClockOffsets;
-use dray_process::kernel::KernelStruct;
+use dray_process::kernel::timers::is_armed;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
@@ -17,9 +17,6 @@ use crate::container::Process;
 use crate::error::{Result, Unsupported, require};
 use crate::script::{SCRATCH_FD, Script, call};
 
-/// The clocks that timers may use.
-pub(crate) const CLOCKS: [i32; 3] =
-    [libc::CLOCK_REALTIME, libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME];
 const SECOND_NS: i64 = 1_000_000_000;
 
 /// Readings of the two clocks that a time namespace shifts, or their offsets.
@@ -133,11 +130,6 @@ pub(crate) fn itimerspec(interval: Duration, value: Duration) -> [u64; 4] {
         value.as_secs(),
         value.subsec_nanos().into(),
     ]
-}
-
-/// Returns whether a member that is a `struct hrtimer` has yet to expire.
-pub(crate) fn is_armed(owner: &KernelStruct, timer: &str) -> io::Result<bool> {
-    owner.is_set(&format!("{timer}.is_queued")).or_else(|_| owner.is_set(&format!("{timer}.state")))
 }
 
 fn now_ns(clock: ClockId) -> i64 {

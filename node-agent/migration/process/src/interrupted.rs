@@ -4,6 +4,9 @@
 /// `ERESTARTNOHAND`, the result of a call that is repeated unless a signal handler runs.
 pub const REPEAT: i64 = -514;
 
+/// `ERESTARTSYS`: like [`REPEAT`], but a handler with `SA_RESTART` doesn't end the call.
+pub const REPEAT_IF_SA_RESTART: i64 = -512;
+
 /// The longest timeout that may start over. A caller with a longer one is better off with `EINTR`,
 /// after which it computes the remaining time. The call then returns at most a second late.
 pub const REPEATED_TIMEOUT_MS_MAX: u32 = 1000;
@@ -13,9 +16,7 @@ pub const REPEATED_TIMEOUT_MS_MAX: u32 = 1000;
 /// `EISCONN` on a restored one. So a migration must end such a call with success.
 #[must_use]
 pub fn is_interrupted_connect(number: u64, result: u64) -> bool {
-    const ERESTARTSYS: i64 = 512;
-
-    number.cast_signed() == libc::SYS_connect && result.cast_signed() == -ERESTARTSYS
+    number.cast_signed() == libc::SYS_connect && result.cast_signed() == REPEAT_IF_SA_RESTART
 }
 
 /// Whether a stopped thread's registers show an `epoll_wait` that has failed, and can be repeated.

@@ -9,6 +9,7 @@ mod memory;
 mod reads;
 mod semaphores;
 mod structs;
+pub mod timers;
 
 use std::collections::BTreeMap;
 use std::io;

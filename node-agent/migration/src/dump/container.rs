@@ -1,5 +1,6 @@
 //! Takes one CRIU through the hooks of one container's dump, and records what CRIU would lose.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs::File;
 use std::io;
@@ -9,9 +10,11 @@ use std::time::{Duration, Instant};
 
 use dray_criu::image::mark_own_network_namespace;
 use dray_criu::session::{CriuEvent, CriuProgress};
+use dray_criu::timers::repeat_lost_expiries;
 use dray_criu::{Criu, CriuSession, CriuSessionError, HookRefusal, refusal};
 use dray_fixups::cgroups::{self, CgroupTree};
 use dray_fixups::locks::held_locks;
+use dray_fixups::signals::{ExpectedSignals, InterruptibleCall, make_interruptible};
 use dray_fixups::{chroot, sockets, terminals, vdso, vfork, waits};
 use dray_inspect::manifest::DumpManifest;
 use dray_inspect::preflight::inspect_cgroups_and_zombies;
@@ -35,6 +38,8 @@ pub(super) struct ContainerDump {
     session: CriuSession,
     exec_lock: Option<Flock<File>>,
     is_frozen: bool,
+    /// The calls that a completed dump has rewound, and that a signal may yet interrupt.
+    rewound_calls: BTreeSet<InterruptibleCall>,
     _directories: Directories,
 }
 
@@ -55,6 +60,7 @@ impl ContainerDump {
             session,
             exec_lock: None,
             is_frozen: false,
+            rewound_calls: BTreeSet::new(),
             _directories: directories,
         })
     }
@@ -107,6 +113,7 @@ impl ContainerDump {
         let handler_returns = handler_search.join().context("search for signal handlers")?;
         waits::repeat_interrupted(self.criu_pid(), &self.spec.freezer)
             .context("preserve interrupted system calls")?;
+        let signals = ExpectedSignals::read(&self.spec.freezer).context("read the armed timers")?;
 
         // The snapshot is the state that the target verifies its restore against. Part of it is
         // captured in the background while CRIU dumps, and it is written once CRIU is done.
@@ -117,6 +124,7 @@ impl ContainerDump {
         // The exclusion takes effect, or fails, while CRIU runs, so its flag is read at the end.
         let is_memory_excluded = self.hide_from_criu(excluded)?;
         self.run_until(&CriuEvent::PostDump)?;
+        self.rewound_calls = signals.calls.clone();
 
         let started = Instant::now();
         pending_snapshot.finish(&self.spec.images).map_err(refused)?;
@@ -127,7 +135,7 @@ impl ContainerDump {
         self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(refused)?;
         let mut manifest = manifest_job.join().map_err(refused)?;
         manifest.handler_returns = handler_returns;
-        self.complete_images(manifest)?;
+        self.complete_images(manifest, signals)?;
 
         Ok(DumpReport {
             snapshot_time,
@@ -138,6 +146,7 @@ impl ContainerDump {
     pub(super) fn kill(&mut self) -> Result<(), DumpError> {
         self.spec.freezer.kill_all().map_err(refused)?;
         self.is_frozen = false;
+        self.rewound_calls.clear();
 
         while let CriuProgress::AtHook(_) = self.proceed()? {}
         Ok(())
@@ -145,6 +154,11 @@ impl ContainerDump {
 
     /// Makes CRIU detach, unless it has ended already.
     pub(super) fn release(&mut self) -> Result<(), DumpError> {
+        let calls = std::mem::take(&mut self.rewound_calls);
+        if let Err(error) = make_interruptible(self.criu_pid(), &self.spec.freezer, &calls) {
+            tracing::warn!("a signal from the freeze may not end a system call: {error}");
+        }
+
         self.session.abort().or_else(|cause| self.recover(cause))
     }
 
@@ -181,12 +195,21 @@ impl ContainerDump {
         exclude_memory(self.criu_pid(), &self.spec.images, excluded.clone()).map_err(refused)
     }
 
-    fn complete_images(&self, mut manifest: DumpManifest) -> Result<(), DumpError> {
+    fn complete_images(
+        &self,
+        mut manifest: DumpManifest,
+        signals: ExpectedSignals,
+    ) -> Result<(), DumpError> {
         let DumpSpec { images, freezer, shares, .. } = &self.spec;
         if shares.is_none() {
             mark_own_network_namespace(images).map_err(refused)?;
         }
 
+        for (process, armed) in &signals.timers {
+            repeat_lost_expiries(images, *process, armed).map_err(refused)?;
+        }
+
+        manifest.interruptible_calls = signals.calls;
         manifest.terminals = terminals::record(freezer, images).map_err(refused)?;
         manifest.write(images).map_err(refused)
     }

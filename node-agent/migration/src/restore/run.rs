@@ -14,6 +14,7 @@ use dray_criu::session::{CriuEvent, CriuNotification, CriuSessionError, HookRefu
 use dray_criu::{SharedNamespaces, refusal};
 use dray_fixups::cgroups::CgroupTree;
 use dray_fixups::locks::{self, HeldLock};
+use dray_fixups::signals::{self, InterruptibleCall};
 use dray_fixups::terminals::Terminal;
 use dray_fixups::tracer::RestoreTracer;
 use dray_inspect::spec::RestoreSpec;
@@ -38,6 +39,7 @@ pub(super) struct RestoreInputs {
     /// The wait(2) status of each zombie, by PID in the container.
     pub(super) zombies: BTreeMap<i32, i32>,
     pub(super) added_restrictions: BTreeSet<AddedRestriction>,
+    pub(super) interruptible_calls: BTreeSet<InterruptibleCall>,
 }
 
 /// The state of a CRIU restore in progress.
@@ -147,6 +149,7 @@ impl<'a> RestoreRun<'a> {
             // Freeze the container before CRIU detaches, so that it doesn't run yet. CRIU ignores
             // an error at this hook, so on failure, kill both the container and CRIU.
             CriuEvent::PreResume => (self.notify_caller)(notification)
+                .and_then(|()| self.make_calls_interruptible())
                 .and_then(|()| self.freeze())
                 .inspect_err(|_| self.kill_with_criu()),
             // The container may run only once it has been verified and the caller agrees.
@@ -207,6 +210,13 @@ impl<'a> RestoreRun<'a> {
             self.snapshot_loader.take().map(|loader| loader.finish(init, &freezer, self.spec));
         self.verifier = verifier.transpose().map_err(|error| refusal(&error))?;
         Ok(())
+    }
+
+    fn make_calls_interruptible(&self) -> HookResult {
+        let calls = &self.inputs.interruptible_calls;
+        signals::make_interruptible(self.criu_pid, &self.freezer()?, calls)
+            .context("restore the interrupted system calls")
+            .map_err(|error| refusal(&error))
     }
 
     fn freeze(&self) -> HookResult {

@@ -63,6 +63,11 @@ pub(crate) fn resume(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["exec", TASK, "--", "touch", "/tmp/resume"]).map(drop)
 }
 
+fn migrate_with_criu(cluster: &Cluster) -> Result<()> {
+    wait_for_step(cluster, "migratable")?;
+    cluster.ctl(&["migrate", TASK, "--wait", "--engine=criu"]).map(drop)
+}
+
 fn migrate_with_both_engines(cluster: &Cluster) -> Result<()> {
     wait_for_step(cluster, "migratable")?;
     for (engine, verify) in [("criu", "state"), ("criu", "contents"), ("auto", "state")] {
@@ -184,9 +189,22 @@ fn poll_and_sleep_are_not_interrupted() -> Result<()> {
 
 #[test]
 fn interrupted_connects_succeed() -> Result<()> {
-    with_script("connects", include_str!("hidden_state/connects.py"), |cluster| {
-        wait_for_step(cluster, "migratable")?;
-        cluster.ctl(&["migrate", TASK, "--wait", "--engine=criu"]).map(drop)
+    with_script("connects", include_str!("hidden_state/connects.py"), migrate_with_criu)
+}
+
+#[test]
+fn timers_that_expire_during_a_dump_send_their_signals() -> Result<()> {
+    with_script("expiries", include_str!("hidden_state/expiries.py"), migrate_with_criu)
+}
+
+#[test]
+fn signals_from_a_freeze_end_blocked_calls() -> Result<()> {
+    with_script("interruptions", include_str!("hidden_state/interruptions.py"), |cluster| {
+        wait_for_step(cluster, "checkpoint")?;
+        dray_e2e::side_effects::take_and_delete_checkpoint(cluster, TASK)?;
+
+        resume(cluster)?;
+        migrate_with_criu(cluster)
     })
 }
 

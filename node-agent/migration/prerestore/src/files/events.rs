@@ -4,6 +4,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::{Duration, SystemTime};
 
+use dray_process::kernel::timers::{CLOCKS, is_armed};
 use dray_process::kernel::{KernelStruct, read_kernel};
 use dray_process::sys::timer;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use super::survey::RawFile;
 use crate::container::words;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};
-use crate::timers::{CLOCKS, Clocks, is_armed, itimerspec};
+use crate::timers::{Clocks, itimerspec};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum EventKind {

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use dray_linux::clock::ClockOffsets;
 use dray_process::kernel::KernelStruct;
+use dray_process::kernel::timers::{CLOCKS, is_armed};
 use rustix::time::ClockId;
 use serde::{Deserialize, Serialize};
 
-use super::{CLOCKS, Clocks, is_armed, itimerspec, now_ns};
+use super::{Clocks, itimerspec, now_ns};
 use crate::Id;
 use crate::container::{Process, words};
 use crate::error::{Error, Result, Unsupported, require};
