@@ -198,6 +198,11 @@ fn timers_that_expire_during_a_dump_send_their_signals() -> Result<()> {
 }
 
 #[test]
+fn absolute_timerfds_do_not_fire_early() -> Result<()> {
+    with_script("deadlines", include_str!("hidden_state/deadlines.py"), migrate_with_criu)
+}
+
+#[test]
 fn signals_from_a_freeze_end_blocked_calls() -> Result<()> {
     with_script("interruptions", include_str!("hidden_state/interruptions.py"), |cluster| {
         wait_for_step(cluster, "checkpoint")?;

@@ -106,6 +106,7 @@ properties! {
         Linkable "linkable" "linking the O_TMPFILE"
         TerminalModes "terminal-modes" "the set of modes"
         TimerState "timer-state" "the timer"
+        TimerDeadline "timer-deadline" "the timer's deadline"
         WatchedInode "watched-inode" "number and inode of a watch"
         UnreadEvent "unread-event" "an event"
 

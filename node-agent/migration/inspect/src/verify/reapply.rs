@@ -117,7 +117,7 @@ fn reapply_rows(expected: &Snapshot, container: &Container, scratch: &Path) -> R
     reapplier.each_fact(Row::Tuning, |fact| set_tuning(resolver.thread(fact.subject)?, fact));
     reapplier.each_fact(Row::Timers, |fact| {
         if timers::can_reapply(fact) {
-            timers::reapply(resolver.descriptor(fact.subject)?, fact)
+            timers::reapply(resolver.descriptor(fact.subject)?, fact, container)
         } else {
             Ok(())
         }

@@ -129,9 +129,11 @@ impl Snapshot {
             .map(|(key, expected)| (*key, expected, other.0.get(key).map_or("", String::as_str)));
 
         // Most entries are equal as whole strings, and needn't be split into facts.
-        entries.filter(|(_, expected, actual)| expected != actual).flat_map(
+        let differences = entries.filter(|(_, expected, actual)| expected != actual).flat_map(
             |((row, subject), expected, actual)| missing_facts(row, subject, expected, actual),
-        )
+        );
+        // A deadline is only reapplied. It can't be read exactly, and may have passed by now.
+        differences.filter(|difference| difference.property != Property::TimerDeadline)
     }
 
     /// Formats a difference between the original and the restored container, for example `socket

@@ -21,6 +21,7 @@ use crate::verify::multicast::{self, MulticastGroup};
 use crate::verify::poll::events;
 use crate::verify::property::Property;
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
+use crate::verify::timers::TimerSettings;
 use crate::verify::{Row, timers};
 
 /// The value of [`Property::PipeInput`] for a pipe that reports no hangup.
@@ -45,7 +46,7 @@ enum ObjectKind {
     Terminal,
     Deleted,
     Inotify,
-    Timer { is_absolute: bool },
+    Timer(TimerSettings),
 }
 
 /// The kernel object that a file descriptor refers to.
@@ -84,9 +85,7 @@ impl OpenObject {
         let device = (major(stat.st_rdev), minor(stat.st_rdev));
         let kind = match FileType::from_raw_mode(stat.st_mode) {
             _ if link == "anon_inode:inotify" => ObjectKind::Inotify,
-            _ if link == "anon_inode:[timerfd]" => {
-                ObjectKind::Timer { is_absolute: !info.contains("settime flags: 00") }
-            }
+            _ if link == "anon_inode:[timerfd]" => ObjectKind::Timer(TimerSettings::parse(info)?),
             FileType::Fifo => ObjectKind::Pipe,
             FileType::Socket => ObjectKind::Socket,
             FileType::CharacterDevice if device.0 == PTY_SLAVES || device == PTY_MASTER => {
@@ -147,9 +146,7 @@ pub(super) fn record(
         // Skip the stdio pipes, which the shim drains and fills.
         ObjectKind::Pipe if context.stdio.contains(&Some(stat.st_ino)) => {}
         ObjectKind::Pipe => record_pipe(subject, &fd, into)?,
-        ObjectKind::Timer { is_absolute } => {
-            timers::record(&fd, is_absolute, subject, container.side, into)?
-        }
+        ObjectKind::Timer(settings) => timers::record(&fd, settings, subject, container, into)?,
         ObjectKind::Terminal => record_terminal(subject, &fd, into),
         ObjectKind::Deleted => {
             into.record(Row::Descriptors, subject, Property::Size, stat.st_size);
