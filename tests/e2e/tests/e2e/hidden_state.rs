@@ -198,6 +198,14 @@ fn timers_that_expire_during_a_dump_send_their_signals() -> Result<()> {
 }
 
 #[test]
+fn data_in_an_unanswered_syn_aborts_the_migration() -> Result<()> {
+    with_script("fast-open", include_str!("hidden_state/fast_open.py"), |cluster| {
+        wait_for_step(cluster, "unanswered")?;
+        expect_rollback(cluster, "1 TCP handshakes in progress")
+    })
+}
+
+#[test]
 fn absolute_timerfds_do_not_fire_early() -> Result<()> {
     with_script("deadlines", include_str!("hidden_state/deadlines.py"), migrate_with_criu)
 }

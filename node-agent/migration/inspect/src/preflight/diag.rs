@@ -13,7 +13,7 @@ use dray_fixups::sockets::is_within_task;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
 use netlink_packet_sock_diag::unix::UnixResponse;
 use netlink_packet_sock_diag::unix::nlas::{Nla as UnixAttribute, UnixDiagName};
-use netlink_packet_sock_diag::{SOCK_DGRAM, TCP_LISTEN, TCP_SYN_RECV};
+use netlink_packet_sock_diag::{SOCK_DGRAM, TCP_LISTEN, TCP_SYN_RECV, TCP_SYN_SENT};
 use query::{DiagSocket, InetSocket};
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +48,7 @@ pub struct PendingSockets {
     /// TCP listeners with established connections in their accept queue.
     pub waiting: Vec<AcceptQueue>,
     /// Number of half-open TCP connections, for which only the SYN has arrived. Stale ones aren't
-    /// counted, because their clients are gone.
+    /// counted, because their clients are gone. The task's own SYNs count if they carry data.
     pub half_open: u32,
     /// Bytes of unread UDP datagrams, which CRIU drops.
     pub unread: u32,
@@ -122,7 +122,7 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     let mut found = PendingSockets::default();
     count_pending_unix(&diag.unix()?, &mut found);
 
-    let states = StateFlags::LISTEN | StateFlags::SYN_RECV | FIN_UNACKED;
+    let states = StateFlags::LISTEN | StateFlags::SYN_RECV | StateFlags::SYN_SENT | FIN_UNACKED;
     let mut closed = Vec::new();
     for socket in diag.tcp(states, ExtensionFlags::INFO)? {
         match socket.state {
@@ -137,6 +137,9 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
             // is gone or will retry, so its handshake isn't counted.
             TCP_SYN_RECV if socket.retransmissions > 0 => {}
             TCP_SYN_RECV => found.half_open += 1,
+            // CRIU would drop the data of a SYN (`TCP_FASTOPEN`) from the stream.
+            TCP_SYN_SENT if socket.unacknowledged > 1 => found.half_open += 1,
+            TCP_SYN_SENT => {}
             // The remaining states are those of `FIN_UNACKED`. Inode 0 means that the process has
             // closed the socket, so CRIU won't see it, and data that it still holds would be lost.
             _closing if socket.inode == 0 => closed.push(socket),

@@ -34,6 +34,8 @@ pub(super) struct InetSocket {
     pub(super) inode: u64,
     /// The number of unread bytes or, for a listener, of unaccepted connections.
     pub(super) unread: u32,
+    /// The sequence numbers that the peer hasn't acknowledged. A SYN takes one.
+    pub(super) unacknowledged: u32,
     /// How often the peer has failed to answer a segment or a probe. Probes count only with
     /// [`ExtensionFlags::INFO`].
     pub(super) retransmissions: u8,
@@ -157,6 +159,7 @@ impl From<&InetResponse> for InetSocket {
             remote: SocketAddr::new(ends.destination_address, ends.destination_port),
             inode: header.inode.into(),
             unread: header.recv_queue,
+            unacknowledged: header.send_queue,
             retransmissions,
             unsent_bytes: info.map_or(0, |info| info.notsent_bytes),
             has_ulp,
