@@ -135,6 +135,8 @@ const FCNTL_COMMANDS: [u32; 28] = [
 
 /// `SO_PASSRIGHTS`. The options after it, such as `SO_INQ`, can't be read back.
 const LAST_SOCKET_OPTION: u32 = 83;
+/// From `asm-generic/socket.h`.
+const SO_ZEROCOPY: u32 = 60;
 
 /// Blocked `arch_prctl` options, whose state a migration would lose: `ARCH_SET_CPUID`,
 /// `ARCH_REQ_XCOMP_PERM` (AMX) and `ARCH_ENABLE_TAGGED_ADDR`.
@@ -213,6 +215,11 @@ fn reject_unmigratable_options() -> Vec<LinuxSyscall> {
         compare_arg(1, ScmpCmpEq, libc::SOL_SOCKET.unsigned_abs()),
         compare_arg(2, ScmpCmpGt, LAST_SOCKET_OPTION),
     ];
+    // A migration would lose the notifications that a zero-copy send is complete, and their count.
+    let zero_copy = vec![
+        compare_arg(1, ScmpCmpEq, libc::SOL_SOCKET.unsigned_abs()),
+        compare_arg(2, ScmpCmpEq, SO_ZEROCOPY),
+    ];
 
     let mut rules = vec![
         // Reject each prctl(2) option (argument 0) and fcntl(2) command (argument 1) that isn't on
@@ -221,6 +228,7 @@ fn reject_unmigratable_options() -> Vec<LinuxSyscall> {
         fail(libc::EINVAL, vec!["prctl".into()], huge_pages_with_flags),
         fail(libc::EINVAL, vec!["fcntl".into()], none_of(1, &FCNTL_COMMANDS)),
         fail(libc::ENOPROTOOPT, vec!["setsockopt".into()], unreadable_socket_option),
+        fail(libc::ENOPROTOOPT, vec!["setsockopt".into()], zero_copy),
     ];
 
     for option in BLOCKED_ARCH_OPTIONS {

@@ -80,7 +80,7 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
             "{baseline}"
         );
         ensure!(
-            log_lines_with_prefix(cluster, "not offered: ")? == ["[38, 38, 38, 22, 22]"],
+            log_lines_with_prefix(cluster, "not offered: ")? == ["[38, 38, 38, 22, 22, 92]"],
             "Landlock and similar syscalls must fail as on a kernel without them"
         );
 

@@ -100,8 +100,8 @@ options = [
 for sock, *option in options:
     sock.setsockopt(*option)
 
-# Landlock, mseal, pkey_alloc, PR_SET_MDWE and F_NOTIFY
-calls = [(444, 0, 0, 1), (462, 0, 0, 0), (330, 0, 0), (157, 65, 1, 0, 0, 0), (72, 0, 1026, 0)]
+# Landlock, mseal, pkey_alloc, PR_SET_MDWE, F_NOTIFY and SO_ZEROCOPY
+calls = [(444, 0, 0, 1), (462, 0, 0, 0), (330, 0, 0), (157, 65, 1, 0, 0, 0), (72, 0, 1026, 0), (54, -1, 1, 60, 0, 0)]
 print("not offered:", [libc.syscall(*call) == -1 and ctypes.get_errno() for call in calls])
 # Only the loop prints. A handler can run in the middle of a `print`, which would mix the two lines.
 unread = []
