@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use anyhow::Context as _;
 use dray_client::Client;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{LocalSet, spawn_local};
 use tonic::Code;
 
@@ -118,14 +118,18 @@ async fn serve(listener: TcpListener, client: Rc<Client>, to: String, port: u16)
         let client = client.clone();
         let to = to.clone();
         spawn_local(async move {
-            match Tunnel::open(&client, &to, port).await {
-                Ok(tunnel) => tunnel.relay(stream).await,
-                Err(error) => {
-                    eprintln!("failed to connect to port {port} of {to}: {error:#}")
-                }
+            if let Err(error) = forward(&client, &to, port, stream).await {
+                eprintln!("{error:#}");
             }
         });
     }
+}
+
+async fn forward(client: &Client, to: &str, port: u16, stream: TcpStream) -> anyhow::Result<()> {
+    let tunnel = Tunnel::open(client, to, port).await;
+    let tunnel = tunnel.with_context(|| format!("failed to connect to port {port} of {to}"))?;
+    let relayed = tunnel.relay(stream).await;
+    relayed.with_context(|| format!("lost the connection to port {port} of {to}"))
 }
 
 #[cfg(test)]

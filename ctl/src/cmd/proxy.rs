@@ -92,8 +92,8 @@ async fn serve(client: &Client, namespace: &str, stream: TcpStream) -> anyhow::R
         Ok(tunnel) => {
             // The reply must name the proxy's outgoing address. A tunnel has none, so it is zero.
             let stream = proto.reply_success(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))).await?;
-            tunnel.relay(stream).await;
-            Ok(())
+            let relayed = tunnel.relay(stream).await;
+            relayed.with_context(|| format!("lost the connection to port {port} of {name}"))
         }
         Err(error) => {
             proto.reply_error(&ReplyError::HostUnreachable).await?;

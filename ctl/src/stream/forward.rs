@@ -6,9 +6,10 @@ use dray_client::Client;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::forward_request::Message;
 use dray_proto::v1::{ForwardRequest, ForwardResponse, ForwardStart};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tonic::Status;
 
 use super::container::{container_client, open_streams};
 
@@ -54,9 +55,10 @@ impl Tunnel {
         Ok(Tunnel { requests, responses })
     }
 
-    /// Copies data between `stream` and the task until both directions are closed.
-    pub(crate) async fn relay(mut self, stream: impl AsyncRead + AsyncWrite) {
-        let (mut reader, mut writer) = split(stream);
+    /// Copies data between `stream` and the task until both directions are closed. If the tunnel
+    /// breaks, resets `stream`, so that its client doesn't take the data for complete.
+    pub(crate) async fn relay(mut self, mut stream: TcpStream) -> anyhow::Result<()> {
+        let (mut reader, mut writer) = stream.split();
         let requests = self.requests;
 
         // This block owns `requests`, so the request stream ends when the local client stops
@@ -66,20 +68,27 @@ impl Tunnel {
             while let Ok(count @ 1..) = reader.read(&mut buffer).await {
                 let data = Message::Data(buffer[..count].to_vec().into());
                 if requests.send(ForwardRequest { message: Some(data) }).await.is_err() {
-                    return;
+                    break;
                 }
             }
+            Ok(())
         };
 
         let downstream = async {
-            while let Ok(Some(response)) = self.responses.message().await {
+            while let Some(response) = self.responses.message().await? {
                 if writer.write_all(&response.data).await.is_err() {
-                    return;
+                    return Ok(());
                 }
             }
             // Ignore errors: the local client may have disconnected already.
             let _ = writer.shutdown().await;
+            Ok::<_, Status>(())
         };
-        tokio::join!(upstream, downstream);
+
+        if let Err(status) = tokio::try_join!(upstream, downstream) {
+            stream.set_zero_linger()?;
+            anyhow::bail!("{}", status.message());
+        }
+        Ok(())
     }
 }

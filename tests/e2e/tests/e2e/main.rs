@@ -43,6 +43,7 @@ mod namespaces;
 mod network;
 mod operations;
 mod output;
+mod port_forwarding;
 mod postcopy;
 mod postgres;
 mod pre_restore;
