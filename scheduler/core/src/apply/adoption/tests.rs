@@ -1,18 +1,19 @@
 //! Each test lets a cluster go on after a backup, and resumes the backup with the reports of its
-//! nodes. The simulation covers migrations and faults.
+//! nodes. The simulation adds faults.
 
 use std::collections::BTreeMap;
 
 use dray_model::assignment::{
-    Assignment, CheckpointEvent, CheckpointReport, TaskReport, VolumeAction,
+    Assignment, CheckpointEvent, CheckpointReport, MigrationReport, TaskReport, VolumeAction,
 };
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
-use dray_model::ids::{CheckpointName, Epoch};
+use dray_model::ids::{CheckpointName, Epoch, MigrationId};
+use dray_model::migration::{MigrationReason, MigrationStats, Milestone, Side};
 use dray_model::secret::{PutMode, SealedValue, SecretId, SecretKind};
 use dray_model::spec::NodeLossPolicy;
 use dray_model::task::Exit;
 use dray_model::volume::StoredVolume;
-use dray_model::{ClusterId, DesiredState, NodeName, TaskId, TaskPhase};
+use dray_model::{ClusterId, DesiredState, MigrationPhase, NodeName, TaskId, TaskPhase};
 use serde_json::{Value, json};
 
 use crate::apply::plan_record_held_node;
@@ -65,6 +66,11 @@ fn submit(state: &mut State, op: Op) {
         }
     }
 
+    record_position(state);
+}
+
+/// Records the last entry, as a leader does. Assignments from then on are ahead of older backups.
+fn record_position(state: &mut State) {
     let index = state.applied();
     let leadership = state.identity().generation();
     state.identity_mut().record(leadership, index);
@@ -101,6 +107,41 @@ fn take_checkpoint(state: &mut State) -> CheckpointName {
     submit(state, Op::Report(NodeReport { checkpoints, ..empty }));
 
     name
+}
+
+/// Starts a cluster in which `web-0` runs on `node-1`.
+fn start_with_task() -> (State, TaskId) {
+    let mut state = start();
+    submit(&mut state, Op::Cordon { node: node(2) });
+    apply(&mut state, "web", 1, json!({}));
+    submit(&mut state, Op::Uncordon { node: node(2) });
+    (state, "web-0".parse().unwrap())
+}
+
+/// Migrates a task to `node-2`, up to the freeze.
+fn freeze(state: &mut State, task: &TaskId) -> MigrationId {
+    let create = Op::CreateMigration {
+        tasks: [task.clone()].into(),
+        target: Some(node(2)),
+        overrides: Box::default(),
+        reason: MigrationReason::User,
+        chosen: None,
+    };
+    submit(state, create);
+
+    let id = state.task(task).unwrap().migration.unwrap();
+    report_milestone(state, id, Side::Target, Milestone::Prepared);
+    report_milestone(state, id, Side::Source, Milestone::Frozen);
+    id
+}
+
+fn report_milestone(state: &mut State, migration: MigrationId, side: Side, milestone: Milestone) {
+    let reporter = if side == Side::Source { node(1) } else { node(2) };
+    let stats = MigrationStats::default();
+    let migrations = vec![MigrationReport { migration, side, milestone, stats }];
+    let empty = NodeReport::empty(reporter.clone(), state.session(&reporter).unwrap());
+    run(state, Op::Report(NodeReport { migrations, ..empty })).unwrap();
+    record_position(state);
 }
 
 fn reports(state: &State) -> Reports {
@@ -219,14 +260,71 @@ fn adopted_stop_takes_the_task_out_of_service() {
     let mut backup = live.clone();
     let id: TaskId = "web-0".parse().unwrap();
     run(&mut live, Op::StopTask { task: id.clone() }).unwrap();
-    let leadership = live.identity().generation();
-    let index = live.applied();
-    live.identity_mut().record(leadership, index);
+    record_position(&mut live);
 
     resume(&mut backup, reports(&live)).unwrap();
 
     let task = backup.task(&id).unwrap();
     assert_eq!((task.desired, task.stop_index), (DesiredState::Stop, backup.applied()));
+}
+
+#[test]
+fn uncommitted_migration_leaves_the_task_on_its_source() {
+    let (mut live, task) = start_with_task();
+    let mut backup = live.clone();
+    let id = freeze(&mut live, &task);
+
+    resume(&mut backup, reports(&live)).unwrap();
+
+    let adopted = backup.task(&task).unwrap();
+    assert_eq!((&adopted.node, adopted.migration), (&Some(node(1)), None));
+    assert!(backup.migration(id).is_none());
+}
+
+#[test]
+fn commit_counts_whichever_node_has_heard_of_it() {
+    let (mut live, task) = start_with_task();
+    let before_request = live.clone();
+    let id = freeze(&mut live, &task);
+    let before_commit = live.clone();
+    report_milestone(&mut live, id, Side::Target, Milestone::Restored);
+
+    for backup in [&before_request, &before_commit] {
+        for unaware in [None, Some(node(1)), Some(node(2))] {
+            let mut held = reports(&live);
+            if let Some(name) = &unaware {
+                held.insert(name.clone(), reports(&before_commit).remove(name).unwrap());
+            }
+
+            let mut restored = backup.clone();
+            resume(&mut restored, held).unwrap();
+
+            let adopted = restored.task(&task).unwrap();
+            assert_eq!(adopted.node, Some(node(2)), "{unaware:?}");
+            assert_eq!(adopted.epoch, live.task(&task).unwrap().epoch);
+            assert_eq!(restored.migration(id).unwrap().phase, MigrationPhase::Committed);
+
+            report_milestone(&mut restored, id, Side::Target, Milestone::Resumed);
+            report_milestone(&mut restored, id, Side::Source, Milestone::Cleaned);
+            assert_eq!(restored.migration(id).unwrap().phase, MigrationPhase::Cleaned);
+            assert_eq!(restored.task(&task).unwrap().migration, None);
+        }
+    }
+}
+
+#[test]
+fn source_cannot_push_a_task_onto_a_target_that_denies_the_migration() {
+    let (mut live, task) = start_with_task();
+    let mut backup = live.clone();
+    let id = freeze(&mut live, &task);
+    report_milestone(&mut live, id, Side::Target, Milestone::Restored);
+
+    let mut held = reports(&live);
+    held.insert(node(2), reports(&backup).remove(&node(2)).unwrap());
+    resume(&mut backup, held).unwrap();
+
+    assert!(crate::assignment(&backup, &node(2)).tasks.is_empty());
+    assert!(backup.migration(id).is_none());
 }
 
 #[test]
