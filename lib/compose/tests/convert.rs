@@ -105,6 +105,13 @@ fn converts_container_keys() {
             json!({"writeBps": "12Mi", "readIops": 120}),
         ),
         ("init: true", "/init", json!(true)),
+        ("cpus: 0.25", "/resources/limits/cpu", json!("250m")),
+        (
+            "tmpfs: ['/run/', '/tmp:rw,size=64m']",
+            "/tmpfs",
+            json!([{"mountPath": "/run"}, {"mountPath": "/tmp", "size": "64Mi"}]),
+        ),
+        ("volumes: [{type: tmpfs, target: /dev/shm, tmpfs: {size: 256m}}]", "/shmSize", json!("1Gi")),
         ("healthcheck: {test: [NONE]}", "/healthcheck", json!({"disable": true})),
         (
             "healthcheck: {test: x, interval: 1s, timeout: 1m30s}",
@@ -137,6 +144,11 @@ fn converts_container_keys() {
 fn converts_workload_keys() {
     for (keys, field, wanted) in [
         ("restart: on-failure:3", "/template/restart", json!({"mode": "onFailure", "retries": 3})),
+        (
+            "deploy: {update_config: {parallelism: 0, delay: 5s, monitor: 20s, order: start-first, failure_action: pause}}",
+            "/update",
+            json!({"parallelism": 10_000, "minReady": "20s", "order": "startFirst", "onFailure": "pause"}),
+        ),
         (
             "deploy: {placement: {constraints: [node.labels.a.b == c]}}",
             "/template/nodeSelector",

@@ -154,4 +154,10 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn raw_format_keeps_quotes_and_dollar_signs() {
+        let found = parse_raw("# B=1\nA=\"$B\" # c=d\r\nC\n", &Budget::default()).unwrap();
+        assert_eq!(found, Variables::from([("A".into(), "\"$B\" # c=d".into())]));
+    }
 }
