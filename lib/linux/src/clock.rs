@@ -5,7 +5,8 @@ use std::{fs, io};
 
 use nix::time::{ClockId, clock_gettime};
 
-const SECOND_NS: i64 = 1_000_000_000;
+/// Nanoseconds per second.
+pub const SECOND_NS: i64 = 1_000_000_000;
 
 /// What a time namespace adds to the kernel's clocks (time_namespaces(7)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ mod posix;
 use std::io;
 use std::time::Duration;
 
-use dray_linux::clock::ClockOffsets;
+use dray_linux::clock::{ClockOffsets, SECOND_NS};
 use dray_process::kernel::timers::is_armed;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -16,8 +16,6 @@ pub(crate) use self::posix::PosixTimers;
 use crate::container::Process;
 use crate::error::{Result, Unsupported, require};
 use crate::script::{SCRATCH_FD, Script, call};
-
-const SECOND_NS: i64 = 1_000_000_000;
 
 /// Readings of the two clocks that a time namespace shifts, or their offsets.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use dray_linux::clock::ClockOffsets;
+use dray_linux::clock::{ClockOffsets, SECOND_NS};
 use dray_process::kernel::timers::CLOCKS;
 use dray_process::sys::timer::{self, NEVER};
 use nix::time::{ClockId, clock_gettime};
@@ -23,7 +23,6 @@ use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 
 const REPEATING: &str = "repeating";
 const DISARMED: &str = "disarmed";
-const SECOND_NS: i64 = 1_000_000_000;
 
 /// Maximum delay between a timer's deadline and the expiration becoming readable. Far above a
 /// timer's default slack of 50 µs, but the wait adds to the freeze.
@@ -58,7 +57,7 @@ pub(super) fn record(
 ) -> io::Result<()> {
     let [interval, time_left] = timer::get(fd.as_fd())?;
     let is_one_shot = interval == NEVER;
-    let is_absolute = settings.flags != 0;
+    let is_absolute = settings.flags & libc::TFD_TIMER_ABSTIME != 0;
     let side = container.side;
     // CRIU restores a relative one-shot timer correctly.
     if is_one_shot && !is_absolute {
@@ -78,14 +77,17 @@ pub(super) fn record(
         into.record(Row::Timers, subject, Property::TimerState, REPEATING);
     }
 
-    // A periodic timer with an unread expiration keeps it, and so isn't set again.
-    let is_waiting =
-        time_left != NEVER && events(fd.as_fd(), PollFlags::IN, Duration::ZERO)?.is_empty();
-    if side == Side::Source && is_absolute && is_waiting && CLOCKS.contains(&settings.clock) {
-        let TimerSettings { clock, flags } = settings;
+    let TimerSettings { clock, flags } = settings;
+    if side == Side::Target || !is_absolute || time_left == NEVER || !CLOCKS.contains(&clock) {
+        return Ok(());
+    }
+
+    // Setting the deadline would clear an unread expiration. Look for one only after reading the
+    // deadline, which may already be that of the next period.
+    let deadline_ns = deadline_ns(fd, clock)?;
+    if events(fd.as_fd(), PollFlags::IN, Duration::ZERO)?.is_empty() {
         let lead_ns = clock_lead_ns(clock, container.pid_of(subject)?)?;
-        let deadline_ns = deadline_ns(fd, clock)?.saturating_add(lead_ns);
-        let value = join_values([clock.into(), flags.into(), deadline_ns]);
+        let value = join_values([clock.into(), flags.into(), deadline_ns.saturating_add(lead_ns)]);
         into.record(Row::Timers, subject, Property::TimerDeadline, value);
     }
 
@@ -111,14 +113,16 @@ fn clock_lead_ns(clock: i32, pid: i32) -> io::Result<i64> {
     })
 }
 
-/// Returns whether this recorded property is a timerfd's state or deadline, which [`reapply`] restores.
+/// Returns whether [`reapply`] restores this recorded property: a timerfd's state or deadline.
 pub(super) fn can_reapply(fact: &Fact<'_>) -> bool {
     matches!(fact.property, Property::TimerState | Property::TimerDeadline)
 }
 
 pub(super) fn reapply(fd: &OwnedFd, fact: &Fact<'_>, container: &Container) -> io::Result<()> {
     if fact.property == Property::TimerDeadline {
+        // Deadlines aren't compared, so nothing else would report a failure.
         set_deadline(fd, fact, container.pid_of(fact.subject)?)
+            .inspect_err(|error| tracing::warn!("failed to restore a timerfd's deadline: {error}"))
     } else {
         set_state(fd, fact)
     }
