@@ -27,6 +27,7 @@ pub use dray_inspect::spec::{CriuLogLevel, DumpSpec};
 use dray_linux::error::OsError;
 use dray_memory::exclude::ExcludedMemory;
 use dray_process::freezer::FreezerError;
+use dray_process::kernel::KernelStruct;
 use dray_process::vmas;
 use thiserror::Error;
 
@@ -120,6 +121,7 @@ impl PreparedDump {
     /// Fails if CRIU doesn't start. The task is unaffected.
     pub fn start(criu: &Criu, main: &DumpSpec, sidecars: &[&DumpSpec]) -> Result<Self, DumpError> {
         vmas::prepare();
+        KernelStruct::prepare();
         escaped::prepare()?;
 
         let mut containers = Vec::new();

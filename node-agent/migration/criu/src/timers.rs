@@ -24,6 +24,13 @@ pub fn repeat_lost_expiries(
 ) -> Result<(), ImagePatchError> {
     let core_of = |thread: u32| ImageFile::load(images.join(format!("core-{thread}.img")));
 
+    // Usually no timer has expired, and the threads' images needn't be read.
+    let main = core_of(process)?;
+    let expired = main.read_first(|core| expired_among(armed, core))?;
+    if expired == ArmedTimers::default() {
+        return Ok(());
+    }
+
     let mut signaled = Vec::new();
     for thread in threads_of(images, process)? {
         signaled.extend(core_of(thread)?.read_first(|core: &Core<'_>| {
@@ -36,12 +43,31 @@ pub fn repeat_lost_expiries(
     }
 
     let unsignaled = ArmedTimers {
-        has_alarm: armed.has_alarm && !signaled.contains(&Timer::Alarm),
+        has_alarm: expired.has_alarm && !signaled.contains(&Timer::Alarm),
         posix: BTreeSet::from_iter(
-            armed.posix.iter().copied().filter(|id| !signaled.contains(&Timer::Posix(*id))),
+            expired.posix.into_iter().filter(|id| !signaled.contains(&Timer::Posix(*id))),
         ),
     };
-    core_of(process)?.edit_each(|core| arm_again(core, &unsignaled))
+    main.edit_each(|core| arm_again(core, &unsignaled))
+}
+
+/// Returns those of the `armed` timers that were dumped with no time left.
+fn expired_among(armed: &ArmedTimers, core: &Core<'_>) -> Result<ArmedTimers, MalformedMessage> {
+    let timers = core.task()?.timers()?;
+    let alarm = timers.real()?;
+    let has_alarm =
+        armed.has_alarm && alarm.seconds_left()? == 0 && alarm.microseconds_left()? == 0;
+
+    let mut posix = BTreeSet::new();
+    for timer in timers.posix() {
+        let timer = timer?;
+        let has_expired = timer.seconds_left()? == 0 && timer.nanoseconds_left()? == 0;
+        if has_expired && armed.posix.contains(&timer.id()?) {
+            posix.insert(timer.id()?);
+        }
+    }
+
+    Ok(ArmedTimers { has_alarm, posix })
 }
 
 /// The timer that has sent a signal.
@@ -77,20 +103,19 @@ fn senders_in(queue: Option<SignalQueue<'_>>) -> Result<Vec<Timer>, MalformedMes
     Ok(senders)
 }
 
-/// Gives those of `wanted` that have no time left the shortest time instead.
+/// Gives the timers of `wanted` the shortest time left.
 fn arm_again(core: &mut Core<'_>, wanted: &ArmedTimers) -> Result<(), MalformedMessage> {
     let mut task = core.task()?;
     let mut timers = task.timers()?;
 
-    let mut alarm = timers.real()?;
-    if wanted.has_alarm && alarm.seconds_left()? == 0 && alarm.microseconds_left()? == 0 {
+    if wanted.has_alarm {
+        let mut alarm = timers.real()?;
         alarm.set_microseconds_left(1);
         timers.set_real(alarm);
     }
 
     timers.edit_posix(|timer: &mut PosixTimer<'_>| {
-        let has_expired = timer.seconds_left()? == 0 && timer.nanoseconds_left()? == 0;
-        if has_expired && wanted.posix.contains(&timer.id()?) {
+        if wanted.posix.contains(&timer.id()?) {
             timer.set_nanoseconds_left(1);
         }
         Ok(())

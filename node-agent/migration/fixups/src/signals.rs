@@ -12,7 +12,7 @@ use dray_memory::dirty::process::container_pid;
 use dray_process::freezer::Freezer;
 use dray_process::interrupted::{REPEAT, REPEAT_IF_SA_RESTART};
 use dray_process::kernel::timers::ArmedTimers;
-use dray_process::kernel::{KernelThread, thread_records};
+use dray_process::kernel::{KernelThread, ThreadRecord, thread_records};
 use serde::{Deserialize, Serialize};
 
 use crate::waits::{RegisterWrites, write_registers};
@@ -59,7 +59,7 @@ impl ExpectedSignals {
         let Some(main) = KernelThread::find(pid)? else { return Ok(()) };
         let timers = main.armed_timers()?;
         let has_timers = timers != ArmedTimers::default();
-        if !has_timers && thread_records(pid)?.iter().all(|thread| thread.pending_signals == 0) {
+        if !has_timers && !thread_records(pid)?.iter().any(has_deliverable_signal) {
             return Ok(());
         }
 
@@ -72,6 +72,10 @@ impl ExpectedSignals {
         }
         Ok(())
     }
+}
+
+fn has_deliverable_signal(thread: &ThreadRecord) -> bool {
+    thread.pending_signals & !thread.blocked_signals != 0
 }
 
 impl InterruptibleCall {

@@ -25,6 +25,11 @@ pub struct KernelStruct {
 }
 
 impl KernelStruct {
+    /// Parses the kernel's BTF, which is too slow for a freeze. The first read reports a failure.
+    pub fn prepare() {
+        let _ = layout("task_struct");
+    }
+
     /// Copies the `struct name` at a kernel address.
     ///
     /// # Errors
