@@ -57,7 +57,7 @@ pub struct DumpManifest {
     pub cgroups: CgroupTree,
     #[serde(default)]
     pub handler_returns: HandlerReturns,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub interruptible_calls: BTreeSet<InterruptibleCall>,
 }
 
