@@ -115,7 +115,7 @@ impl FileSender {
     }
 
     pub(super) fn send_page_cache(&self, should_continue: &dyn Fn() -> bool) -> Result<()> {
-        self.volumes.send_page_cache(&self.outbox, &self.pids()?, should_continue)
+        self.volumes.send_page_cache(&self.outbox, &pids_in(&self.freezers)?, should_continue)
     }
 
     /// Sends changes to the containers' log files while `should_continue` returns true.
@@ -128,22 +128,19 @@ impl FileSender {
         which: &dyn Fn(&Archive) -> bool,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<()> {
-        let tasks = self.pids()?;
         for (archive, tree) in self.trees.iter_mut().filter(|(archive, _)| which(archive)) {
             if !should_continue() {
                 return Ok(());
             }
+
+            // A process that has started while an earlier tree was sent may map files of this one.
+            let tasks = pids_in(&self.freezers)?;
             let mut writer = self.outbox.archive(archive.to_string());
             let sent = tree.send_while(&mut writer, archive.writers(&tasks), should_continue);
             sent.with_context(|| format!("failed to send archive `{archive}`"))?;
             writer.finish()?;
         }
         Ok(())
-    }
-
-    /// Returns the PIDs of the processes in all containers.
-    fn pids(&self) -> Result<Vec<i32>> {
-        Ok(self.freezers.iter().map(Freezer::pids).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     /// Returns the total bytes (memory, files and all other data) handed so far to the connections
@@ -188,7 +185,7 @@ impl FileSender {
 
         // CRIU can't read an inotify watch while its filesystem is being frozen, so watched volumes
         // are frozen after the dump.
-        let is_watched = self.volumes.are_watched_by(&self.pids()?);
+        let is_watched = self.volumes.are_watched_by(&pids_in(&self.freezers)?);
         let mut volumes = if is_watched { None } else { Some(self.freeze_and_send_volumes()?) };
         let took = started.elapsed();
 
@@ -216,7 +213,8 @@ impl FileSender {
     /// CRIU has made since.
     pub(super) fn send_remaining_files(&mut self) -> Result<()> {
         let has_writers = self.trees.iter().any(|(archive, _)| !archive.is_log());
-        let tasks = if has_writers { distinct_mappers(self.pids()?) } else { Vec::new() };
+        let tasks =
+            if has_writers { distinct_mappers(pids_in(&self.freezers)?) } else { Vec::new() };
 
         for (archive, tree) in &mut self.trees {
             send(&self.outbox, archive, tree, &tasks)?;
@@ -282,4 +280,9 @@ pub(super) fn send(
     tree.send(&mut writer, TreeState::Frozen, archive.writers(tasks))
         .with_context(|| format!("failed to send archive `{archive}`"))?;
     writer.finish()
+}
+
+/// Returns the PIDs of the processes in all containers.
+fn pids_in(freezers: &[Freezer]) -> Result<Vec<i32>> {
+    Ok(freezers.iter().map(Freezer::pids).collect::<Result<Vec<_>, _>>()?.concat())
 }
