@@ -26,8 +26,10 @@ const SETTLE_TIME: Duration = Duration::from_millis(2100);
 /// Not a test: the entry point when this binary runs as the process that maps files.
 #[test]
 fn program() {
-    if role().as_deref() == Some("map") {
-        map();
+    match role().as_deref() {
+        Some("map") => map(),
+        Some("map-linked") => map_linked(),
+        _ => {}
     }
 }
 
@@ -48,6 +50,19 @@ fn map() {
         poke(2);
         print_line("poked");
     }
+}
+
+/// Maps an image's file by the later of its two names. After a line on stdin, writes and unmaps it.
+fn map_linked() {
+    fs::hard_link("/data/lower", "/data/link").unwrap();
+    let mut mapping = Mapping::new(Path::new("/data/lower")).unwrap();
+    mapping.poke(20_000, 1);
+    print_line("ready");
+
+    std::io::stdin().lines().next();
+    mapping.poke(20_000, 2);
+    drop(mapping);
+    print_line("poked");
 }
 
 /// An overlayfs mount that contains this binary, so that it can run chrooted there.
@@ -97,10 +112,10 @@ impl Drop for Overlay {
 
 /// Transfers the overlay's upper directory while a process writes to its mappings, and returns
 /// whether the copy is complete. `known` selects whether the sender is given the process's PID.
-fn arrives(known: bool) -> bool {
+fn arrives(role: &str, known: bool) -> bool {
     let overlay = Overlay::new();
     let merged = overlay.at("merged");
-    let mut program = TestProcess::start_under(&["chroot", merged.to_str().unwrap()], "map");
+    let mut program = TestProcess::start_under(&["chroot", merged.to_str().unwrap()], role);
     let tasks = if known { vec![program.pid()] } else { Vec::new() };
     thread::sleep(SETTLE_TIME);
 
@@ -118,21 +133,27 @@ fn arrives(known: bool) -> bool {
         }
     }
 
-    ["data/upper", "data/link"].iter().all(|name| {
-        let content = fs::read(upper.join(name)).unwrap();
+    let entries = fs::read_dir(upper.join("data")).unwrap().map(Result::unwrap);
+    entries.filter(|entry| entry.path().is_file()).all(|entry| {
+        let content = fs::read(entry.path()).unwrap();
         assert_eq!(content[20_000], 2);
-        content == fs::read(copy.path().join(name)).unwrap()
+        content == fs::read(copy.path().join("data").join(entry.file_name())).unwrap()
     })
 }
 
 #[test]
 fn mapped_writes_are_transferred() {
-    assert!(arrives(true));
+    assert!(arrives("map", true));
+}
+
+#[test]
+fn mapped_writes_are_transferred_whichever_link_is_sent_first() {
+    assert!(arrives("map-linked", true));
 }
 
 #[test]
 fn mapped_writes_are_missed_without_pids() {
     // Try several times: if the disk is synced at that moment, the next write faults and updates
     // the timestamps.
-    assert!((0..5).any(|_| !arrives(false)));
+    assert!((0..5).any(|_| !arrives("map", false)));
 }

@@ -91,6 +91,11 @@ impl MappedFiles {
         }
     }
 
+    /// Makes files count as mapped under all of their names.
+    pub(super) fn add_inodes(&mut self, inodes: &BTreeSet<u64>) {
+        self.inodes.extend(inodes);
+    }
+
     /// Whether a file of the transferred directory tree may be memory-mapped with `MAP_SHARED`.
     pub(super) fn contains(&self, stat: &Stat, path: &[u8]) -> bool {
         self.has_inode(stat.st_ino) || self.has_name(path)

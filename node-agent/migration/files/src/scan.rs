@@ -54,6 +54,8 @@ pub(super) struct RoundPlan {
     pub(super) highest_inode: u64,
     /// Set if a new path is a hard link to a known file that the scan may not have visited.
     pub(super) lacks_link_target: bool,
+    /// The hard-linked inodes that are mapped with `MAP_SHARED` under one of their names.
+    pub(super) mapped_links: BTreeSet<u64>,
 }
 
 /// One metadata scan of a directory tree.
@@ -237,6 +239,10 @@ impl TreeScan<'_> {
     fn plan_entry(&mut self, path: Vec<u8>, stat: &Stat) {
         self.tree.mark_seen(&path, self.generation);
         self.plan.highest_inode = self.plan.highest_inode.max(stat.st_ino);
+        if stat.st_nlink > 1 && self.mapped.has_name(&path) {
+            self.plan.mapped_links.insert(stat.st_ino);
+        }
+
         match self.classify(&path, stat) {
             Finding::Same => return,
             Finding::Changed => {}

@@ -163,9 +163,10 @@ impl TreeSender {
         let settled_before = (now()? - SETTLE_SECONDS, 0);
         // List the mappings before any stat, so that writes through later mappings show in the
         // timestamps.
-        let mapped =
+        let mut mapped =
             MappedFiles::of_processes(pids, self.root.device).map_err(TreeSendError::Mapped)?;
         let plan = self.scan(state, &mapped)?;
+        mapped.add_inodes(&plan.mapped_links);
 
         let mut out = FrameWriter::new(out);
         out.record(&TreeRecord::Start(Start { format: FORMAT, round: self.rounds }))?;
