@@ -111,7 +111,11 @@ fn converts_container_keys() {
             "/tmpfs",
             json!([{"mountPath": "/run"}, {"mountPath": "/tmp", "size": "64Mi"}]),
         ),
-        ("volumes: [{type: tmpfs, target: /dev/shm, tmpfs: {size: 256m}}]", "/shmSize", json!("1Gi")),
+        (
+            "volumes: [{type: tmpfs, target: /dev/shm, tmpfs: {size: 256m}}]",
+            "/shmSize",
+            json!("1Gi"),
+        ),
         ("healthcheck: {test: [NONE]}", "/healthcheck", json!({"disable": true})),
         (
             "healthcheck: {test: x, interval: 1s, timeout: 1m30s}",

@@ -16,6 +16,7 @@ use dray_migration::files::{
     FileRoundStats, TreeApplyError, TreeReceiver, TreeSendError, TreeSender, TreeState,
 };
 use mutator::Mutator;
+use program::TestProcess;
 use proptest::prelude::*;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, inotify};
 use tempfile::TempDir;
@@ -23,6 +24,8 @@ use tree::assert_same;
 
 mod mapping;
 mod mutator;
+#[expect(dead_code, unreachable_pub, reason = "the modules of tests are shared")]
+mod program;
 mod tree;
 
 fn own_pids() -> [i32; 1] {
@@ -220,6 +223,25 @@ impl Drop for Layer {
 /// Only older timestamps are trusted.
 fn settle() {
     thread::sleep(Duration::from_millis(2050));
+}
+
+#[test]
+fn direct_write_that_outlasts_a_round_is_transferred() {
+    let layer = Layer::mount();
+    let (tree, mut pair) = layer.tree();
+    let path = tree.path().join("file");
+    fs::write(&path, [1; 4096]).unwrap();
+
+    let script = include_str!("stalled_write.py");
+    let mut writer = TestProcess::spawn(Command::new("python3").args(["-c", script]).arg(&path));
+    writer.expect_line("stalled");
+    settle();
+    pair.round(TreeState::Live);
+
+    writer.send_line("continue");
+    writer.expect_line("written");
+    assert_eq!(fs::read(&path).unwrap(), [0; 4096]);
+    pair.finish(tree.path());
 }
 
 #[test]

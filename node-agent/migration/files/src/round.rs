@@ -3,10 +3,12 @@
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
-use std::io::Write;
-use std::os::fd::OwnedFd;
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
+use dray_process::kernel::KernelThread;
+use nix::unistd::gettid;
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, SeekFrom, Stat, fstat, openat, readlinkat, seek, statat,
 };
@@ -39,6 +41,8 @@ pub(super) struct RoundSender<'a, W> {
     /// without their timestamps changing.
     pub(super) settled_before: (i64, u64),
     pub(super) mapped: &'a MappedFiles,
+    /// The thread that sends the round, once a file has needed it.
+    pub(super) own_thread: Option<KernelThread>,
     /// `None` if the files needn't keep their inode numbers. Only a tmpfs reserves any.
     pub(super) reservations: Option<&'a Reservations>,
     /// For each hard-linked inode, a path already sent to the target node, which further hard links
@@ -285,6 +289,7 @@ impl<W: Write> RoundSender<'_, W> {
             }
             SendMetadata::IfContentChanged => false,
         };
+        let is_quiet = self.is_quiet(&found);
         let outcome = self.send_content(&found, &mut blocks, is_metadata_sent);
 
         // Record what was sent even if reading failed midway, so that the model still matches the
@@ -292,7 +297,7 @@ impl<W: Write> RoundSender<'_, W> {
         let id = self.tree.insert_or_update(&found.entry, blocks);
         // The next scan compares the file with this stamp to detect changes. From `resent_bytes`,
         // it estimates how much of a changed file will have to be sent.
-        let mut stamp = self.stamp_after_send(&found, &outcome);
+        let mut stamp = self.stamp_after_send(&found, is_quiet, &outcome);
         if exists_on_target {
             stamp.resent_bytes = Some(self.summary.data_bytes - data_bytes_before);
         }
@@ -307,17 +312,40 @@ impl<W: Write> RoundSender<'_, W> {
         Ok(id)
     }
 
+    /// Whether any change to a file from now on is sure to show in its timestamps.
+    fn is_quiet(&mut self, found: &SourceEntry<'_>) -> bool {
+        if ctime_of(&found.stat) >= self.settled_before
+            || self.mapped.contains(&found.stat, found.path)
+        {
+            return false;
+        }
+
+        // A direct write sets the timestamps when it starts, and `open_file` doesn't wait for it.
+        match &found.file {
+            Some(file) if self.is_container_running && !self.root.tmpfs => {
+                matches!(self.has_direct_io(file), Ok(false))
+            }
+            _ => true,
+        }
+    }
+
+    fn has_direct_io(&mut self, file: &OwnedFd) -> io::Result<bool> {
+        let thread = match self.own_thread {
+            Some(thread) => thread,
+            None => *self.own_thread.insert(KernelThread::get(gettid().as_raw())?),
+        };
+        thread.has_direct_io(file.as_raw_fd())
+    }
+
     /// Builds the stamp with which the next scan detects changes to a file that was just sent.
     fn stamp_after_send(
         &self,
         found: &SourceEntry<'_>,
+        is_quiet: bool,
         outcome: &Result<CompareOutcome, ContentError>,
     ) -> FileStamp {
-        // A file is settled if any later change is sure to show in its timestamps. The next round
-        // rereads the others.
-        let is_settled = ctime_of(&found.stat) < self.settled_before
-            && !self.mapped.contains(&found.stat, found.path)
-            && matches!(outcome, Ok(CompareOutcome::Complete));
+        // The next round rereads the files that aren't settled.
+        let is_settled = is_quiet && matches!(outcome, Ok(CompareOutcome::Complete));
 
         let mut stamp = FileStamp::of(&found.stat, is_settled, self.number);
         if let Ok(CompareOutcome::Partial { left_bytes }) = outcome {
@@ -431,9 +459,9 @@ fn stat_and_open(
     Ok((stat, Some(file)))
 }
 
-/// Opens a regular file without updating its atime, and waits for any write in progress: that write
-/// has already set the timestamps, so the rest of its data could go unnoticed. The wait works where
-/// `lseek` takes the inode lock (ext4, tmpfs, btrfs).
+/// Opens a regular file without updating its atime, and waits for any buffered write in progress:
+/// that write has already set the timestamps, so the rest of its data could go unnoticed. The wait
+/// works where `lseek` takes the inode lock (ext4, tmpfs, btrfs).
 fn open_file(directory: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;

@@ -7,11 +7,12 @@
 //!
 //! While the container runs, the tree changes during a round. That is no error: vanished files are
 //! skipped, shrunken files are sent partially, torn reads are sent as they are, and the next round
-//! detects all of these as changed. This relies on changes updating a file's timestamps. In three
+//! detects all of these as changed. This relies on changes updating a file's timestamps. In four
 //! cases a file is *unsettled*, and is reread regardless of its timestamps:
 //! - it changed within [`SETTLE_SECONDS`] before the round started: a clock tick may be 10 ms, and
 //!   a write sets the timestamps before it copies its data;
 //! - it is mapped with `MAP_SHARED` (see [`super::mapped`]);
+//! - it had I/O with `O_DIRECT` in flight;
 //! - it was sent only partially.
 //!
 //! In a frozen round, any concurrent change is an error. Afterwards only CRIU is expected to change
@@ -182,6 +183,7 @@ impl TreeSender {
             is_container_running: state == TreeState::Live,
             settled_before,
             mapped: &mapped,
+            own_thread: None,
             reservations: self.reservations.as_ref(),
             link_targets: plan.link_targets,
             out,

@@ -102,8 +102,20 @@ impl KernelThread {
         Ok(flags & libc::EFD_SEMAPHORE.cast_unsigned() != 0)
     }
 
+    /// Returns whether any process has a read or write with `O_DIRECT` in flight on a file.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read.
+    pub fn has_direct_io(self, fd: i32) -> io::Result<bool> {
+        Ok(self.inode(fd)?.member("inode", "i_dio_count")?.read_u32()? != 0)
+    }
+
     fn inode_state(self, fd: i32) -> io::Result<u32> {
-        self.file(fd)?.follow("file", "f_inode")?.member("inode", "i_state")?.read_u32()
+        self.inode(fd)?.member("inode", "i_state")?.read_u32()
+    }
+
+    fn inode(self, fd: i32) -> io::Result<Address> {
+        self.file(fd)?.follow("file", "f_inode")
     }
 
     fn socket(self, fd: i32) -> io::Result<Address> {
