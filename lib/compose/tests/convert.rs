@@ -114,7 +114,7 @@ fn converts_container_keys() {
         (
             "volumes: [{type: tmpfs, target: /dev/shm, tmpfs: {size: 256m}}]",
             "/shmSize",
-            json!("1Gi"),
+            json!("256Mi"),
         ),
         ("healthcheck: {test: [NONE]}", "/healthcheck", json!({"disable": true})),
         (
