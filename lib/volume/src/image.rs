@@ -61,7 +61,7 @@ pub enum GrowError {
         /// The current size of the volume's disk image.
         size_bytes: u64,
     },
-    /// The kernel rejected the online resize with `EPERM`.
+    /// The kernel rejected the online resize with `EPERM`, or an offline resize is unfinished.
     #[error(
         "failed to resize the file system in {image}: online resize requires CAP_SYS_RESOURCE and \
          a file system without errors"
@@ -76,6 +76,19 @@ pub enum GrowError {
         /// The stdout and stderr of the failed `e2fsck` or `resize2fs`.
         message: String,
     },
+    /// `resize2fs` didn't finish, and the file system can't be repaired now.
+    #[error(
+        "failed to repair {image} after an unfinished resize; if the node's disk is full, free \
+         some space: {message}"
+    )]
+    Unrepaired {
+        image: PathBuf,
+        /// The stdout and stderr of `e2fsck`.
+        message: String,
+    },
+    /// The volume is still mounted in some mount namespace.
+    #[error("cannot resize {image} offline while it is still mounted")]
+    Mounted { image: PathBuf },
     /// The volume could not be mounted.
     #[error(transparent)]
     Mount(#[from] MountError),
@@ -143,6 +156,17 @@ pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
 /// Fails if the image can't be read or is too short for a superblock. The contents aren't
 /// validated.
 pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
+    Ok(read_superblock(image)?.usage)
+}
+
+/// What an image's superblock says about its file system.
+pub(crate) struct Superblock {
+    /// The length of the whole file system, including its overhead.
+    pub(crate) length_bytes: u64,
+    usage: FilesystemUsage,
+}
+
+pub(crate) fn read_superblock(image: &Path) -> Result<Superblock, VolumeIoError> {
     // Offsets in the superblock (Linux: Documentation/filesystems/ext4/super.rst).
     const INODES_COUNT: usize = 0x0;
     const BLOCKS_COUNT_LO: usize = 0x4;
@@ -164,7 +188,7 @@ pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
     let size_bytes = blocks.saturating_sub(word(OVERHEAD_CLUSTERS)).saturating_mul(BLOCK_BYTES);
     let free_bytes = free_blocks.saturating_mul(BLOCK_BYTES);
 
-    Ok(FilesystemUsage {
+    let usage = FilesystemUsage {
         size_bytes,
         used_bytes: size_bytes.saturating_sub(free_bytes),
         free_bytes,
@@ -172,7 +196,8 @@ pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
         disk_bytes: file.metadata().map_err(failed("stat", image))?.blocks() * 512,
         used_inodes: word(INODES_COUNT).saturating_sub(word(FREE_INODES_COUNT)),
         free_inodes: word(FREE_INODES_COUNT),
-    })
+    };
+    Ok(Superblock { length_bytes: blocks.saturating_mul(BLOCK_BYTES), usage })
 }
 
 /// Grows a volume, even while it is mounted and being written to. Blocks while the volume is
@@ -188,20 +213,29 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
         return Err(GrowError::Shrink { image: image.to_owned(), size_bytes: old_bytes });
     }
 
+    if resize_marker(image).exists() {
+        return Err(GrowError::Refused { image: image.to_owned() });
+    }
+
     tracing::debug!(?image, old_bytes, size_bytes, "growing a volume");
     file.set_len(size_bytes).map_err(failed("extend", image))?;
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     device.refresh_capacity()?;
 
     let resized = resize_mounted(&device, image, size_bytes);
-    if resized.is_err() {
-        // The file system is unchanged, so restore the image's length, which defines the volume's
-        // size.
+    // After a refusal, restore the image's length, which defines the volume's size. After any other
+    // error the file system may have grown in part, and must not be cut.
+    if matches!(resized, Err(GrowError::Refused { .. })) {
         file.set_len(old_bytes).map_err(failed("truncate", image))?;
         device.refresh_capacity()?;
     }
 
     resized
+}
+
+/// Returns the path of the file that exists while an offline resize is unfinished.
+pub(crate) fn resize_marker(image: &Path) -> PathBuf {
+    image.with_added_extension("resizing")
 }
 
 fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<(), GrowError> {
@@ -214,50 +248,6 @@ fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<
         Err(Errno::PERM) => Err(GrowError::Refused { image: image.to_owned() }),
         result => Ok(result.map_err(failed("resize the file system in", image))?),
     }
-}
-
-/// Grows an unmounted volume. This works on every kernel but is slower, because the whole file
-/// system is checked first.
-///
-/// # Errors
-/// Fails if the file system is corrupt, or on I/O errors. The volume is then unchanged.
-pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
-    let size_bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
-    let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
-    let present = file.metadata().map_err(failed("stat", image))?.len();
-    tracing::debug!(?image, old_bytes = present, size_bytes, "growing an unmounted volume");
-    file.set_len(size_bytes).map_err(failed("extend", image))?;
-
-    // In repair mode e2fsck insists on creating `lost+found`, and fails if no inode or block is
-    // free. So repair only if a read-only check finds errors; exit code 1 means they were fixed.
-    // resize2fs needs `-f` because a read-only check isn't recorded.
-    let checked =
-        run("e2fsck", &["-f", "-n"], image, 0).or_else(|_| run("e2fsck", &["-f", "-p"], image, 1));
-    let done = checked.and_then(|()| run("resize2fs", &["-f"], image, 0));
-    if done.is_err() {
-        file.set_len(present).map_err(failed("truncate", image))?;
-        return done;
-    }
-
-    let device = LoopDevice::ensure(image).map_err(MountError::from)?;
-    Ok(remove_lost_and_found(&mount_detached(&device, image, Provisioning::Thin)?, image)?)
-}
-
-fn run(
-    program: &'static str,
-    arguments: &[&str],
-    image: &Path,
-    max_exit_code: i32,
-) -> Result<(), GrowError> {
-    let output = Command::new(program).args(arguments).arg(image).output();
-    let output = output.map_err(failed("run e2fsprogs on", image))?;
-    if output.status.code().is_some_and(|code| code <= max_exit_code) {
-        return Ok(());
-    }
-
-    let message =
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
-    Err(GrowError::Tool { program, image: image.to_owned(), message })
 }
 
 /// Creates an empty sparse file that only root can read, replacing any leftover from an earlier

@@ -49,6 +49,7 @@ mod layer;
 mod link;
 mod loop_device;
 mod mount;
+mod offline_resize;
 mod page_cache;
 mod reclaim;
 mod replica;
@@ -68,8 +69,7 @@ pub use counters::Sectors;
 pub use error::VolumeIoError;
 pub use health::has_lost_writes;
 pub use image::{
-    CreateError, GrowError, SIZE_BYTES_MIN, create, grow, grow_unmounted, is_volume, sync_parent,
-    usage_at_rest,
+    CreateError, GrowError, SIZE_BYTES_MIN, create, grow, is_volume, sync_parent, usage_at_rest,
 };
 pub use layer::LayerDisk;
 pub use link::{LinkId, ReplicaLink};
@@ -78,6 +78,7 @@ pub use mount::{
     FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount,
     mount_device, sync, thaw, unmount, usage,
 };
+pub use offline_resize::grow_unmounted;
 pub use page_cache::{CachedFiles, list_cached, read_into_cache};
 pub use reclaim::reclaim_gradually;
 pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError, recover_replica};

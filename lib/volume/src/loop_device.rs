@@ -35,6 +35,10 @@ pub const CHOSEN_MINORS: Range<u32> = 1 << 16..1 << 20;
 /// because that takes the kernel only milliseconds, and a task may be frozen meanwhile.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
+/// How long other mount namespaces may keep a volume after its unmount. A container that is
+/// starting has a copy of all the node's mounts until it has changed its root.
+const LAST_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Device number of `/dev/loop-control` (the kernel's devices.txt).
 const CONTROL_NUMBER: (u32, u32) = (10, 237);
 
@@ -219,9 +223,9 @@ impl LoopDevice {
     }
 
     /// Waits until no file system uses the device, in any mount namespace. Returns whether that
-    /// happened within `timeout`.
-    pub(crate) fn wait_until_unmounted(&self, timeout: Duration) -> bool {
-        let deadline = Instant::now() + timeout;
+    /// happened within [`LAST_UNMOUNT_TIMEOUT`].
+    pub(crate) fn wait_until_unmounted(&self) -> bool {
+        let deadline = Instant::now() + LAST_UNMOUNT_TIMEOUT;
         while File::options().read(true).custom_flags(libc::O_EXCL).open(&self.path).is_err() {
             if Instant::now() >= deadline {
                 return false;
@@ -259,7 +263,7 @@ pub(crate) fn open_by_number(device: u64) -> io::Result<File> {
 
 /// Locks an image through a descriptor of its own: a loop device keeps the one that it is given,
 /// and would keep that one's lock.
-fn lock(image: &Path) -> Result<File, VolumeIoError> {
+pub(crate) fn lock(image: &Path) -> Result<File, VolumeIoError> {
     let file = File::open(image).map_err(failed("open", image))?;
     flock(&file, FlockOperation::LockExclusive).map_err(failed("lock", image))?;
     Ok(file)

@@ -17,7 +17,6 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use thiserror::Error;
 
@@ -34,11 +33,6 @@ use crate::loop_device::{LoopDevice, attachment_number};
 use crate::mount::{MountError, VolumeFreezeGuard, pin_volume, sync};
 use crate::stream::{RecordWriter, StreamRecord};
 use crate::tracker::{Activity, TRACE_BUFFER_KIB, TrackError, TrackingGap, WriteTracker};
-
-/// How long other mount namespaces may keep a volume after its unmount. A container that is starting
-/// has a copy of all the node's mounts until it has changed its root. The wait only delays a
-/// clean-up, while a dropped link has the whole volume read on both nodes.
-const LAST_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An error while sending a volume.
 #[derive(Debug, Error)]
@@ -301,7 +295,7 @@ impl BlockSender {
         if !self.tracks(device.number) {
             return Err(LinkLoss::OtherDevice);
         }
-        if !device.wait_until_unmounted(LAST_UNMOUNT_TIMEOUT) {
+        if !device.wait_until_unmounted() {
             return Err(LinkLoss::StillInUse);
         }
         if self.size_bytes()? != link.size_bytes {

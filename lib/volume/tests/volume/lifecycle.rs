@@ -218,6 +218,49 @@ fn grows_offline() {
 }
 
 #[test]
+fn mounted_volume_is_not_resized_offline() {
+    let place = TestDir::new();
+    let (image, _) = place.volume(32 * MIB);
+    let refused = volume::grow_unmounted(&image, 64 * MIB);
+    assert!(matches!(refused, Err(GrowError::Mounted { .. })), "{refused:?}");
+    assert_eq!(image.metadata().unwrap().len(), 32 * MIB);
+}
+
+#[test]
+fn offline_resize_on_a_full_disk_is_repaired() {
+    let place = TestDir::new();
+    let (_, disk) = place.volume(64 * MIB);
+    let image = disk.join("image");
+    let dir = place.dir("thin");
+    volume::create(&image, 256 * MIB).unwrap();
+    volume::mount(&image, &dir).unwrap();
+    fs::write(dir.join("file"), "content").unwrap();
+    volume::unmount(&dir).unwrap();
+    wait_until_detached(&image);
+
+    let filler = disk.join("filler");
+    fs::write(&filler, vec![1; 64 << 20]).unwrap_err();
+    let file = File::options().write(true).open(&filler).unwrap();
+    file.set_len(file.metadata().unwrap().len() - (256 << 10)).unwrap();
+    drop(file);
+
+    // The disk may be too full for the repair too.
+    match volume::grow_unmounted(&image, 200 << 30).unwrap_err() {
+        GrowError::Tool { .. } => assert_eq!(fsck_errors(&image), None),
+        error => assert!(matches!(error, GrowError::Unrepaired { .. }), "{error}"),
+    }
+
+    fs::remove_file(filler).unwrap();
+    volume::grow_unmounted(&image, 200 << 30).unwrap();
+    assert_eq!(fsck_errors(&image), None);
+    volume::mount(&image, &dir).unwrap();
+    assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "content");
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+    volume::unmount(&dir).unwrap();
+    wait_until_detached(&image);
+}
+
+#[test]
 fn grows_online() {
     let place = TestDir::new();
     let (image, dir) = place.volume(32 * MIB);

@@ -1,0 +1,123 @@
+//! Grows an unmounted volume with resize2fs(8).
+//!
+//! `resize2fs` has no journal. If it fails or the power does, the file system needs a full repair,
+//! so the file `IMAGE.resizing` exists from its start until the file system is sound again.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::blocks::BLOCK_BYTES;
+use crate::error::{VolumeIoError, failed};
+use crate::image::{GrowError, read_superblock, remove_lost_and_found, resize_marker, sync_parent};
+use crate::loop_device::{self, LoopDevice};
+use crate::mount::{MountError, Provisioning, mount_detached};
+
+/// The exit code with which e2fsck says that it has fixed all errors.
+const ERRORS_FIXED: i32 = 1;
+
+/// Grows an unmounted volume. This works on every kernel but is slower, because the whole file
+/// system is checked first. If the call is interrupted, repeat it.
+///
+/// # Errors
+/// Fails with [`GrowError::Tool`] if the file system is corrupt or can't grow. The volume then has
+/// its old size. After any other error it must not be used until a repetition has succeeded.
+pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
+    tracing::debug!(?image, size_bytes, "growing an unmounted volume");
+    LockedImage::unmounted(image)?.grow(size_bytes.next_multiple_of(BLOCK_BYTES))?;
+
+    let device = LoopDevice::ensure(image).map_err(MountError::from)?;
+    Ok(remove_lost_and_found(&mount_detached(&device, image, Provisioning::Thin)?, image)?)
+}
+
+/// An image that nobody can mount while this value lives, or a tool that it has started.
+struct LockedImage<'a> {
+    path: &'a Path,
+    lock: File,
+    marker: PathBuf,
+}
+
+impl<'a> LockedImage<'a> {
+    fn unmounted(path: &'a Path) -> Result<Self, GrowError> {
+        let lock = loop_device::lock(path)?;
+        if let Some(device) = LoopDevice::find(path)?
+            && !device.wait_until_unmounted()
+        {
+            return Err(GrowError::Mounted { image: path.to_owned() });
+        }
+
+        Ok(Self { path, lock, marker: resize_marker(path) })
+    }
+
+    fn grow(self, size_bytes: u64) -> Result<(), GrowError> {
+        if self.marker.exists() {
+            self.repair()?;
+        }
+
+        // In repair mode e2fsck insists on creating `lost+found`, and fails if no inode or block is
+        // free. So repair only if a read-only check finds errors.
+        if self.check().is_err() {
+            self.run("e2fsck", &["-f", "-p"], ERRORS_FIXED)?;
+        }
+
+        File::create(&self.marker).map_err(failed("create", &self.marker))?;
+        sync_parent(&self.marker)?;
+        self.set_length(size_bytes)?;
+        // resize2fs needs `-f` because a read-only check isn't recorded.
+        if let Err(error) = self.run("resize2fs", &["-f"], 0) {
+            self.repair()?;
+            return Err(error);
+        }
+
+        Ok(self.remove_marker()?)
+    }
+
+    /// Repairs what an unfinished `resize2fs` has left, as that program advises.
+    fn repair(&self) -> Result<(), GrowError> {
+        // On a full disk, e2fsck reports success although its writes have failed.
+        let repaired = self.run("e2fsck", &["-f", "-y"], ERRORS_FIXED).and_then(|()| self.check());
+        match repaired {
+            Err(GrowError::Tool { image, message, .. }) => {
+                return Err(GrowError::Unrepaired { image, message });
+            }
+            repaired => repaired?,
+        }
+
+        // The image's length defines the volume's size.
+        self.set_length(read_superblock(self.path)?.length_bytes)?;
+        Ok(self.remove_marker()?)
+    }
+
+    fn check(&self) -> Result<(), GrowError> {
+        self.run("e2fsck", &["-f", "-n"], 0)
+    }
+
+    fn set_length(&self, bytes: u64) -> Result<(), VolumeIoError> {
+        let file = File::options().write(true).open(self.path);
+        file.and_then(|file| file.set_len(bytes)).map_err(failed("set the length of", self.path))
+    }
+
+    fn remove_marker(&self) -> Result<(), VolumeIoError> {
+        self.lock.sync_all().map_err(failed("sync", self.path))?;
+        fs::remove_file(&self.marker).map_err(failed("remove", &self.marker))
+    }
+
+    fn run(
+        &self,
+        program: &'static str,
+        arguments: &[&str],
+        max_exit_code: i32,
+    ) -> Result<(), GrowError> {
+        // The tool outlives a killed agent. Its standard input keeps the next agent from mounting.
+        let lock = self.lock.try_clone().map_err(failed("share the lock of", self.path))?;
+        let output = Command::new(program).args(arguments).arg(self.path).stdin(lock).output();
+        let output = output.map_err(failed("run e2fsprogs on", self.path))?;
+        if output.status.code().is_some_and(|code| code <= max_exit_code) {
+            return Ok(());
+        }
+
+        let message =
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
+        Err(GrowError::Tool { program, image: self.path.to_owned(), message })
+    }
+}
