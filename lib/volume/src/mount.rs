@@ -17,8 +17,8 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::fs::{
-    AtFlags, FallocateFlags, Mode, OFlags, StatxAttributes, StatxFlags, fallocate, fstatvfs,
-    makedev, statx, syncfs,
+    AtFlags, FallocateFlags, Mode, OFlags, StatVfsMountFlags, StatxAttributes, StatxFlags,
+    fallocate, fstatvfs, makedev, statx, syncfs,
 };
 use rustix::io::Errno;
 use rustix::mount::{
@@ -250,7 +250,7 @@ pub fn sync(dir: &Path) -> Result<(), MountError> {
 /// A killed process leaves its volumes frozen, so thaw every mounted volume at startup.
 ///
 /// # Errors
-/// Fails if no volume is mounted at `dir`, or on I/O errors.
+/// Fails if no volume is mounted at `dir`, if it has lost writes, or on I/O errors.
 pub fn freeze(dir: &Path) -> Result<VolumeFreezeGuard, MountError> {
     let (volume, _) = open_volume(dir)?;
     let holders = holders_of(dir);
@@ -261,11 +261,15 @@ pub fn freeze(dir: &Path) -> Result<VolumeFreezeGuard, MountError> {
     }
 
     tracing::debug!(?dir, holders = locked.count, "froze a volume");
-    Ok(VolumeFreezeGuard {
-        dir: dir.to_owned(),
-        holders: Arc::clone(&holders),
-        thaws: locked.thaws,
-    })
+    let thaws = locked.thaws;
+    drop(locked);
+    let guard = VolumeFreezeGuard { dir: dir.to_owned(), holders, thaws };
+
+    // Older kernels make a failed ext4 read-only, and then freeze it without an error.
+    if fstatvfs(&volume).map_err(failed("query", dir))?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        return Err(failed("freeze the failed volume at", dir)(Errno::IO).into());
+    }
+    Ok(guard)
 }
 
 /// Thaws the volume mounted at `dir`, even if a `VolumeFreezeGuard` for it still exists. Does

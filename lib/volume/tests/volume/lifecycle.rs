@@ -62,6 +62,7 @@ fn lost_writes_are_reported_without_a_further_write() {
     let _written = fs::write(dir.join("file"), vec![1; 8 << 20]);
     let _synced = volume::sync(&dir);
     wait_until("the loss is reported", || volume::has_lost_writes(&dir).unwrap());
+    assert!(volume::freeze(&dir).is_err());
 
     volume::unmount(&dir).unwrap();
     wait_until_detached(&image);
