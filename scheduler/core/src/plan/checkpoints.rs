@@ -48,7 +48,7 @@ pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
 
 /// Deletes the periodic checkpoints of deleted tasks, and those beyond the checkpoint policy's
 /// `keep` count. Checkpoints that can't currently be restored don't count towards `keep`, and are
-/// never deleted for exceeding it.
+/// never deleted for exceeding it. Nor is the newest one that would survive its task's node.
 pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
     let mut unwanted = Vec::new();
     for checkpoint in policy_checkpoints(state) {
@@ -68,7 +68,11 @@ pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
             .collect();
 
         let surplus = restorable.len().saturating_sub(policy.keep as usize);
-        for oldest in restorable.into_iter().take(surplus) {
+        let fallback = restorable.iter().rposition(|one| is_held_elsewhere(state, one, task));
+        for (index, oldest) in restorable.into_iter().enumerate().take(surplus) {
+            if Some(index) == fallback {
+                continue;
+            }
             let reason = format!("the workload's checkpoint policy keeps only {}", policy.keep);
             unwanted.push((oldest, reason));
         }
@@ -80,6 +84,12 @@ pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
             plan.push(Op::DeleteCheckpoint { name: checkpoint.name.clone() }, reason);
         }
     }
+}
+
+/// Whether a checkpoint could be restored if the node of `task` were lost.
+fn is_held_elsewhere(state: &State, checkpoint: &Checkpoint, task: &Task) -> bool {
+    let is_other = |holder: &NodeName| Some(holder) != task.node.as_ref() && state.is_ready(holder);
+    chain(state, checkpoint).all(|one| one.holders.iter().any(is_other))
 }
 
 /// Plans the release of surplus copies of checkpoint files, on nodes that no longer need to store
