@@ -45,7 +45,7 @@ pub(crate) async fn to_file<T>(
     let writing = || format!("failed to write {}", path.display());
     let dir = path.with_file_name(".");
     let name = path.file_name().unwrap_or_default();
-    let part = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(dir);
+    let part = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
     let (file, part) = part.with_context(writing)?.into_parts();
     let mut file = File::from_std(file);
     let written = write(&mut file).await?;
@@ -54,6 +54,10 @@ pub(crate) async fn to_file<T>(
     file.flush().await.with_context(writing)?;
     file.sync_all().await.with_context(writing)?;
     part.persist(path).with_context(writing)?;
+    // The user may delete the original next. Not every file system can sync a directory.
+    if let Ok(dir) = File::open(dir).await {
+        let _unsupported = dir.sync_all().await;
+    }
 
     Ok(written)
 }
