@@ -171,7 +171,7 @@ impl FileSender {
             self.volumes.flush_and_scan()?;
             self.volumes.send_while(&self.outbox, &|| true)?;
         }
-        self.flush_logs();
+        self.flush_logs()?;
         self.send_remaining_files()?;
 
         // A pre-restore runs no CRIU that could write to the volumes, so there is no dump to wait
@@ -198,15 +198,11 @@ impl FileSender {
         Ok(SentFiles { trees: self, volumes, began_us, took })
     }
 
-    fn flush_logs(&self) {
+    fn flush_logs(&self) -> Result<()> {
         for container in &self.containers {
-            if let Err(error) = container.flush_output() {
-                // Not fatal: with a full disk, the log would lose lines without a migration too.
-                let instance = container.instance();
-                let error = anyhow::Error::from(error);
-                tracing::warn!(%instance, "failed to flush container output to the log: {error:#}");
-            }
+            container.flush_output().context("failed to save the container's unread input")?;
         }
+        Ok(())
     }
 
     /// Sends the frozen task's remaining file changes: those made before the freeze, and those that

@@ -138,8 +138,8 @@ impl Container {
     /// [`Container::hold`] and a freeze.
     ///
     /// # Errors
-    /// The shim rejects the request if the log cannot be written, or [`Container::hold`] was not
-    /// called.
+    /// The shim rejects the request if unread input cannot be saved, or [`Container::hold`] was
+    /// not called. Output that the log can't take is lost.
     pub fn flush_output(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::FlushOutput)
     }

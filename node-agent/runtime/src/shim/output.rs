@@ -17,6 +17,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use super::attached::{AttachPacket, AttachedClients};
 use super::input::StdinPipe;
 use super::log::{LINE_BYTES_MAX, LogWriter};
+use super::log_failure;
 use crate::pipe_owner::set_pipe_owner;
 
 /// Maximum consecutive reads from a container's stdout or stderr before switching to the other.
@@ -149,7 +150,16 @@ impl ContainerIo {
     /// Drains the pipes of a frozen container and saves incomplete lines and unread input next to
     /// the log. Call [`ContainerIo::restore_pending`] before resuming the container, on this node
     /// or another.
+    ///
+    /// Fails only if input would be lost. On a full disk, the log loses lines in any case.
     pub(super) fn save_pending(&mut self) -> io::Result<()> {
+        log_failure("failed to save the container's pending output", self.save_output());
+
+        let Some(input) = &mut self.input else { return Ok(()) };
+        input.save_unread()
+    }
+
+    fn save_output(&mut self) -> io::Result<()> {
         self.read_all()?;
         self.log.flush()?;
         for stream in self.streams.iter_mut().filter(|stream| !stream.partial.is_empty()) {
@@ -162,8 +172,7 @@ impl ContainerIo {
             stream.partial.clear();
         }
 
-        let Some(input) = &mut self.input else { return Ok(()) };
-        input.save_unread()
+        Ok(())
     }
 
     /// Reopens the log and reloads the incomplete lines and input saved by
@@ -378,6 +387,24 @@ mod tests {
         drop(stdout);
         source.drain().expect("drain");
         assert_eq!(messages(&read(dir.path()))[3..], ["beügun"]);
+    }
+
+    #[test]
+    fn only_lost_input_fails_a_save() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut source, ends) = open_output(dir.path());
+        let _stdin = source.open_input(0).expect("stdin");
+        File::from(ends.stdout).write_all(b"half a line").expect("write");
+        let input = source.input.as_ref().expect("stdin is open").writer();
+        rustix::io::write(input, b"unread").expect("write");
+
+        let [output, input] = ["stdout", "stdin"].map(|name| source.log.sibling_path(name));
+        fs::create_dir(output).expect("block the output's file");
+        source.save_pending().expect("save pending input");
+        assert_eq!(fs::read(&input).expect("read"), b"unread");
+
+        fs::remove_file(&input).and_then(|()| fs::create_dir(input)).expect("block that file too");
+        assert!(source.save_pending().is_err());
     }
 
     #[test]
