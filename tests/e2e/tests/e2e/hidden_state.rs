@@ -206,6 +206,16 @@ fn data_in_an_unanswered_syn_aborts_the_migration() -> Result<()> {
 }
 
 #[test]
+fn urgent_data_in_a_send_queue_aborts_the_migration() -> Result<()> {
+    with_script("urgent", include_str!("hidden_state/urgent.py"), |cluster| {
+        wait_for_step(cluster, "queued")?;
+        let refused = cluster.ctl_output(&["migrate", TASK, "--wait"], b"")?;
+        ensure!(!refused.status.success(), "{refused:?}");
+        expect_rollback(cluster, "an urgent byte")
+    })
+}
+
+#[test]
 fn absolute_timerfds_do_not_fire_early() -> Result<()> {
     with_script("deadlines", include_str!("hidden_state/deadlines.py"), migrate_with_criu)
 }

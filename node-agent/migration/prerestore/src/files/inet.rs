@@ -284,7 +284,11 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
         ["md5sig_info", "ao_info"].into_iter().filter(|member| tcp.has_member(member)).collect();
     require_unset(&tcp, &key_members)?;
 
-    // An upper layer protocol such as kTLS, and urgent data.
+    // Urgent data that the peer hasn't acknowledged would be sent again as ordinary data.
+    let urgent_bytes = tcp.get::<u32>("snd_up")?.wrapping_sub(tcp.get("snd_una")?);
+    require(urgent_bytes.cast_signed() <= 0, Unsupported::SocketFeature("snd_up"))?;
+
+    // An upper layer protocol such as kTLS, and urgent data that has arrived.
     require_unset(&tcp, &["inet_conn.icsk_ulp_ops", "urg_data"])
 }
 

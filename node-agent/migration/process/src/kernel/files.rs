@@ -80,6 +80,18 @@ impl KernelThread {
         Ok(false)
     }
 
+    /// Returns whether a TCP socket has urgent data that its peer hasn't acknowledged.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read. `fd` isn't checked: unless it
+    /// is an open TCP socket, the result is an error or meaningless.
+    pub fn is_sending_urgent_data(self, fd: i32) -> io::Result<bool> {
+        let socket = self.socket(fd)?;
+        let urgent_end = socket.member("tcp_sock", "snd_up")?.read_u32()?;
+        let acknowledged = socket.member("tcp_sock", "snd_una")?.read_u32()?;
+        Ok(urgent_end.wrapping_sub(acknowledged).cast_signed() > 0)
+    }
+
     /// Returns whether linkat(2) can name a file that has no name: the file was created with
     /// `O_TMPFILE` and without `O_EXCL`, and has never been linked.
     ///

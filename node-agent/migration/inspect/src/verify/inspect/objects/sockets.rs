@@ -59,6 +59,7 @@ pub(super) fn record(
         peers::record(&socket, subject, context.container, into)?;
         record_unix(object, &socket, context, into)
     } else if socket.is_tcp() {
+        record_urgent_output(object, &socket, context, into)?;
         record_tcp(&socket, subject, context.container.side, into)
     } else if socket.is_ip() {
         multicast::record(&socket, subject, &context.groups, into);
@@ -126,6 +127,26 @@ fn record_unix(
     }
 
     record_unread(socket, subject, into)
+}
+
+/// Records urgent data in a send queue. A restore would send it again as ordinary data.
+fn record_urgent_output(
+    object: &OpenObject,
+    socket: &Socket<'_>,
+    context: &ObjectContext<'_>,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let is_source = context.container.side == Side::Source;
+    if !is_source || socket.listens || unacknowledged_bytes(socket.fd)? == 0 {
+        return Ok(());
+    }
+
+    let subject = object.holder.subject();
+    let holder = KernelThread::get(context.container.pid_of(subject)?)?;
+    if holder.is_sending_urgent_data(object.holder.fd)? {
+        into.record(Row::Queues, subject, Property::UrgentByte, "there");
+    }
+    Ok(())
 }
 
 /// Records as much of a TCP socket's state as stays constant while its processes are frozen.
