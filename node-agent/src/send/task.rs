@@ -259,8 +259,8 @@ impl DumpCandidate {
         [self].into_iter().chain(&self.sidecars)
     }
 
-    /// Returns a migration blocker if two of the task's containers have the same pipe or deleted
-    /// file open.
+    /// Returns a migration blocker if two of the task's containers have the same object without a
+    /// name open, such as a pipe.
     pub(super) fn shared_file_blocker(&self) -> Result<Option<Blocker>> {
         if self.sidecars.is_empty() {
             return Ok(None);

@@ -335,7 +335,8 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             .failure;
 
         ensure!(
-            refused.contains("two containers share the open pipe or deleted file /tools/pipe"),
+            refused
+                .contains("two containers share the open pipe, socket or unnamed file /tools/pipe"),
             "{refused}"
         );
 

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use dray_linux::error::OsContext;
 use dray_linux::process::is_gone;
 use dray_process::bounded;
 use dray_process::freezer::{Freezer, FreezerError};
+use dray_process::kernel::KernelThread;
 use dray_process::maps::{MapsLine, map_files_path};
 
 use super::report::{Blocker, PreflightReport};
@@ -35,7 +36,7 @@ impl PreflightReport {
     }
 }
 
-/// Finds a pipe or deleted file that is open in two containers. CRIU can't detect this, because
+/// Finds an object without a name that is open in two containers. CRIU can't detect this, because
 /// each CRIU process sees only one container.
 ///
 /// # Errors
@@ -43,11 +44,15 @@ impl PreflightReport {
 pub fn find_shared_open_file<'a>(
     containers: impl Iterator<Item = &'a Freezer>,
 ) -> Result<Option<Blocker>, FreezerError> {
+    let open_in = |pid| copied_by_criu(pid).context("read a process's open files");
+
     let mut openers = BTreeMap::new();
     for (number, freezer) in containers.enumerate() {
         for pid in freezer.pids()? {
-            for (inode, path) in copied_by_criu(pid).context("read a process's mappings")? {
-                if *openers.entry(inode).or_insert(number) != number {
+            for (id, path) in open_in(pid)? {
+                let (first_number, first_pid) = *openers.entry(id).or_insert((number, pid));
+                // In a running task, the first object may be gone, and its address reused.
+                if first_number != number && open_in(first_pid)?.any(|(other, _)| other == id) {
                     return Ok(Some(Blocker::OpenTwice { path }));
                 }
             }
@@ -92,9 +97,22 @@ fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
 }
 
-/// Returns the device, inode and path of each file that a migration recreates for one container:
-/// pipes, and open or mapped files without a name. System V segments belong to the whole task.
-fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = ((u64, u64), PathBuf)>> {
+/// Tells whether two descriptors or mappings refer to the same object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ObjectId {
+    Inode {
+        device: u64,
+        inode: u64,
+    },
+    /// The kernel's address of an object such as an eventfd. All of those share one inode.
+    OpenFile(u64),
+}
+
+/// Returns the ID and path of each object that a migration recreates for one container: pipes,
+/// sockets, eventfds and the like, and open or mapped files without a name. System V segments
+/// belong to the whole task.
+fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = (ObjectId, PathBuf)>> {
+    let thread = KernelThread::find(pid)?;
     let maps = match bounded::read_to_string(format!("/proc/{pid}/maps")) {
         Err(cause) if is_gone(&cause) => String::new(),
         read => read?,
@@ -103,20 +121,33 @@ fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = ((u64, u64), Path
     let unnamed = maps.lines().filter_map(MapsLine::parse).filter(|line| is_unnamed(line.name));
     let mapped: Vec<PathBuf> = unnamed.map(|line| map_files_path(pid, line.span)).collect();
 
-    Ok(descriptors(pid).map(|fd| fd.path()).chain(mapped).filter_map(|path| {
-        let is_copied = |file: &fs::Metadata| {
-            file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0)
-        };
-        let file = fs::metadata(&path).ok().filter(is_copied)?;
-        Some(((file.dev(), file.ino()), fs::read_link(&path).ok()?))
-    }))
+    let links = descriptors(pid).map(|fd| fd.path()).chain(mapped);
+    Ok(links.filter_map(move |link| identify_copied(thread?, &link)))
+}
+
+/// Identifies the object behind a link in `/proc/PID/fd` or `map_files`, if a migration copies it.
+fn identify_copied(thread: KernelThread, link: &Path) -> Option<(ObjectId, PathBuf)> {
+    let path = fs::read_link(link).ok()?;
+    if path.as_os_str().as_encoded_bytes().starts_with(b"anon_inode:") {
+        let fd = link.file_name()?.to_str()?.parse().ok()?;
+        // A descriptor that has just been closed has the address zero.
+        let address = thread.file_address(fd).ok().filter(|address| *address != 0)?;
+        return Some((ObjectId::OpenFile(address), path));
+    }
+
+    let file = fs::metadata(link).ok()?;
+    let kind = file.file_type();
+    let is_copied = kind.is_fifo() || kind.is_socket() || (kind.is_file() && file.nlink() == 0);
+    is_copied.then_some((ObjectId::Inode { device: file.dev(), inode: file.ino() }, path))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsFd;
+    use std::net::UdpSocket;
+    use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
     use dray_process::sys::mapped::MappedFile;
+    use rustix::event::{EventfdFlags, eventfd};
     use rustix::fs::{MemfdFlags, memfd_create};
 
     use super::*;
@@ -131,6 +162,22 @@ mod tests {
     }
 
     #[test]
+    fn eventfds_and_sockets_are_told_apart_from_their_duplicates() {
+        let own = std::process::id().cast_signed();
+        let id_of = |fd: &OwnedFd| {
+            let link = format!("/proc/{own}/fd/{}", fd.as_raw_fd());
+            identify_copied(KernelThread::get(own).unwrap(), link.as_ref()).unwrap().0
+        };
+
+        let event = || eventfd(0, EventfdFlags::CLOEXEC).unwrap();
+        let socket = || UdpSocket::bind("127.0.0.1:0").unwrap().into();
+        for [one, other] in [[event(), event()], [socket(), socket()]] {
+            assert_eq!(id_of(&one), id_of(&one.try_clone().unwrap()));
+            assert_ne!(id_of(&one), id_of(&other));
+        }
+    }
+
+    #[test]
     fn deleted_file_that_is_only_mapped_cannot_be_shared_either() {
         let file = tempfile::tempfile().unwrap();
         let inode = file.metadata().unwrap().ino();
@@ -138,9 +185,9 @@ mod tests {
         drop(file);
 
         assert!(
-            copied_by_criu(std::process::id().cast_signed())
-                .unwrap()
-                .any(|((_, found), _)| found == inode)
+            copied_by_criu(std::process::id().cast_signed()).unwrap().any(
+                |(id, _)| matches!(id, ObjectId::Inode { inode: found, .. } if found == inode)
+            )
         );
     }
 }

@@ -56,10 +56,10 @@ pub enum Blocker {
     /// A reason that blocks migration, found in one container of a multi-container task.
     #[error("in container {container}, {blocker}")]
     InContainer { container: String, blocker: Box<Blocker> },
-    /// Two containers have the same pipe or deleted file open. After a restore, each would have its
-    /// own copy.
+    /// Two containers have the same pipe, socket, eventfd or deleted file open. After a restore,
+    /// each would have its own copy.
     #[error(
-        "two containers share the open pipe or deleted file {path}: have the containers \
+        "two containers share the open pipe, socket or unnamed file {path}: have the containers \
          communicate over TCP or through regular files"
     )]
     OpenTwice { path: PathBuf },

@@ -122,6 +122,15 @@ impl KernelThread {
         Ok(self.inode(fd)?.member("inode", "i_dio_count")?.read_u32()? != 0)
     }
 
+    /// Identifies the open file description behind a descriptor, for as long as it is open. The
+    /// value must not leave this machine.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read.
+    pub fn file_address(self, fd: i32) -> io::Result<u64> {
+        Ok(self.file(fd)?.0)
+    }
+
     fn inode_state(self, fd: i32) -> io::Result<u32> {
         self.inode(fd)?.member("inode", "i_state")?.read_u32()
     }
