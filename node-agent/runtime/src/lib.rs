@@ -80,7 +80,7 @@ pub use spec::{
 };
 pub use state::{
     ContainerExit, ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook, STATE_FILE,
-    ShimState, UnsupportedShim,
+    ShimState, UnsupportedShim, sync_state,
 };
 pub use sys::{limit_malloc_arenas, trim_heap};
 pub use terminal::TerminalSize;

@@ -237,7 +237,10 @@ pub(crate) fn write_state(dir: &Path, state: &ShimState) -> Result<(), OsError> 
 }
 
 /// Syncs the container's state file in `dir` to disk, so that it survives a power loss.
-pub(crate) fn sync_state(dir: &Path) -> Result<(), OsError> {
+///
+/// # Errors
+/// Fails if the file is missing, or on I/O errors.
+pub fn sync_state(dir: &Path) -> Result<(), OsError> {
     let sync =
         |path: &Path| File::open(path).and_then(|file| file.sync_all()).path_context("sync", path);
     sync(&dir.join(STATE_FILE))?;

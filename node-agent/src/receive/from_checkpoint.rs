@@ -77,7 +77,14 @@ pub(crate) async fn restore_checkpoint(
     prepared.ensure_still_frozen().await?;
 
     // There is no commit to wait for, so resume the container at once.
-    resume_with_retries(target, id, task).await
+    resume_with_retries(target, id, task).await?;
+
+    // If a power loss erased the start, the checkpoint would be restored again over newer data.
+    let dir = target.machine.instance_dir(id);
+    if let Err(error) = blocking(move || Ok(dray_runtime::sync_state(&dir)?)).await {
+        tracing::warn!("failed to sync the restored container's state: {error:#}");
+    }
+    Ok(())
 }
 
 /// Reads what the checkpointed task needs. Fails if this node can't provide that.
