@@ -61,7 +61,7 @@ pub enum GrowError {
         /// The current size of the volume's disk image.
         size_bytes: u64,
     },
-    /// The kernel rejected the online resize with `EPERM`, or an offline resize is unfinished.
+    /// The kernel rejected the online resize with `EPERM`.
     #[error(
         "failed to resize the file system in {image}: online resize requires CAP_SYS_RESOURCE and \
          a file system without errors"
@@ -213,10 +213,6 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
         return Err(GrowError::Shrink { image: image.to_owned(), size_bytes: old_bytes });
     }
 
-    if resize_marker(image).exists() {
-        return Err(GrowError::Refused { image: image.to_owned() });
-    }
-
     tracing::debug!(?image, old_bytes, size_bytes, "growing a volume");
     file.set_len(size_bytes).map_err(failed("extend", image))?;
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
@@ -231,11 +227,6 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     }
 
     resized
-}
-
-/// Returns the path of the file that exists while an offline resize is unfinished.
-pub(crate) fn resize_marker(image: &Path) -> PathBuf {
-    image.with_added_extension("resizing")
 }
 
 fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<(), GrowError> {

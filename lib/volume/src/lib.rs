@@ -78,7 +78,7 @@ pub use mount::{
     FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount,
     mount_device, sync, thaw, unmount, usage,
 };
-pub use offline_resize::grow_unmounted;
+pub use offline_resize::{grow_unmounted, has_unfinished_resize, repair_unfinished_resize};
 pub use page_cache::{CachedFiles, list_cached, read_into_cache};
 pub use reclaim::reclaim_gradually;
 pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError, recover_replica};

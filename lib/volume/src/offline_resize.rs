@@ -7,25 +7,56 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rustix::fs::fstatvfs;
+
 use crate::blocks::BLOCK_BYTES;
 use crate::error::{VolumeIoError, failed};
-use crate::image::{GrowError, read_superblock, remove_lost_and_found, resize_marker, sync_parent};
+use crate::image::{GrowError, read_superblock, remove_lost_and_found, sync_parent};
 use crate::loop_device::{self, LoopDevice};
 use crate::mount::{MountError, Provisioning, mount_detached};
 
 /// The exit code with which e2fsck says that it has fixed all errors.
 const ERRORS_FIXED: i32 = 1;
 
+/// The free space below which a disk counts as full. A repair writes a few blocks at a time.
+const FULL_DISK_BYTES: u64 = 1 << 20;
+
 /// Grows an unmounted volume. This works on every kernel but is slower, because the whole file
-/// system is checked first. If the call is interrupted, repeat it.
+/// system is checked first.
 ///
 /// # Errors
 /// Fails with [`GrowError::Tool`] if the file system is corrupt or can't grow. The volume then has
-/// its old size. After any other error it must not be used until a repetition has succeeded.
+/// its old size. After any other error, or an interruption, see [`has_unfinished_resize`].
 pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     tracing::debug!(?image, size_bytes, "growing an unmounted volume");
-    LockedImage::unmounted(image)?.grow(size_bytes.next_multiple_of(BLOCK_BYTES))?;
+    let grown = LockedImage::unmounted(image)?.grow(size_bytes.next_multiple_of(BLOCK_BYTES));
+    if matches!(grown, Ok(()) | Err(GrowError::Tool { .. })) {
+        clean_up_after_e2fsck(image)?;
+    }
+    grown
+}
 
+/// Returns whether a volume needs [`repair_unfinished_resize`] before it may be mounted.
+#[must_use]
+pub fn has_unfinished_resize(image: &Path) -> bool {
+    marker_of(image).exists()
+}
+
+/// Repairs an unmounted volume whose offline resize didn't finish. It then has its old size, or the
+/// new one. Waits for a `resize2fs` that still runs.
+///
+/// # Errors
+/// Fails if the volume is mounted, the disk is full, or the file system is beyond repair.
+pub fn repair_unfinished_resize(image: &Path) -> Result<(), GrowError> {
+    LockedImage::unmounted(image)?.repair()?;
+    clean_up_after_e2fsck(image)
+}
+
+fn marker_of(image: &Path) -> PathBuf {
+    image.with_added_extension("resizing")
+}
+
+fn clean_up_after_e2fsck(image: &Path) -> Result<(), GrowError> {
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     Ok(remove_lost_and_found(&mount_detached(&device, image, Provisioning::Thin)?, image)?)
 }
@@ -46,14 +77,10 @@ impl<'a> LockedImage<'a> {
             return Err(GrowError::Mounted { image: path.to_owned() });
         }
 
-        Ok(Self { path, lock, marker: resize_marker(path) })
+        Ok(Self { path, lock, marker: marker_of(path) })
     }
 
     fn grow(self, size_bytes: u64) -> Result<(), GrowError> {
-        if self.marker.exists() {
-            self.repair()?;
-        }
-
         // In repair mode e2fsck insists on creating `lost+found`, and fails if no inode or block is
         // free. So repair only if a read-only check finds errors.
         if self.check().is_err() {
@@ -72,11 +99,9 @@ impl<'a> LockedImage<'a> {
         Ok(self.remove_marker()?)
     }
 
-    /// Repairs what an unfinished `resize2fs` has left, as that program advises.
+    /// Repairs what an unfinished `resize2fs` has left.
     fn repair(&self) -> Result<(), GrowError> {
-        // On a full disk, e2fsck reports success although its writes have failed.
-        let repaired = self.run("e2fsck", &["-f", "-y"], ERRORS_FIXED).and_then(|()| self.check());
-        match repaired {
+        match self.check().or_else(|_| self.fix_all_errors()) {
             Err(GrowError::Tool { image, message, .. }) => {
                 return Err(GrowError::Unrepaired { image, message });
             }
@@ -86,6 +111,18 @@ impl<'a> LockedImage<'a> {
         // The image's length defines the volume's size.
         self.set_length(read_superblock(self.path)?.length_bytes)?;
         Ok(self.remove_marker()?)
+    }
+
+    fn fix_all_errors(&self) -> Result<(), GrowError> {
+        self.run("e2fsck", &["-f", "-y"], ERRORS_FIXED)?;
+
+        // On a full disk, e2fsck reports success although its writes have failed. Only then check
+        // again: without a free inode for `lost+found`, each repair leaks a block.
+        let disk = fstatvfs(&self.lock).map_err(failed("query the disk of", self.path))?;
+        if disk.f_bavail.saturating_mul(disk.f_frsize) < FULL_DISK_BYTES {
+            return self.check();
+        }
+        Ok(())
     }
 
     fn check(&self) -> Result<(), GrowError> {

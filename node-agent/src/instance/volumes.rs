@@ -380,6 +380,11 @@ fn mount_and_grow(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) ->
         volume::unmount(&local.mount_point())?;
     }
 
+    if volume::has_unfinished_resize(&local.image()) {
+        volume::unmount(&local.mount_point())?;
+        volume::repair_unfinished_resize(&local.image())?;
+    }
+
     local.create_and_mount(volume.size_bytes, minor)?;
     grow_before_start(local, volume, minor)
 }
@@ -462,7 +467,9 @@ fn grow(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
 fn grow_unmounted(local: &LocalVolume, size_bytes: u64, minor: u32) -> Result<(), GrowError> {
     volume::unmount(&local.mount_point())?;
     let grown = volume::grow_unmounted(&local.image(), size_bytes);
-    local.mount(minor)?;
+    if !volume::has_unfinished_resize(&local.image()) {
+        local.mount(minor)?;
+    }
     grown
 }
 

@@ -252,6 +252,11 @@ fn offline_resize_on_a_full_disk_is_repaired() {
     }
 
     fs::remove_file(filler).unwrap();
+    if volume::has_unfinished_resize(&image) {
+        volume::repair_unfinished_resize(&image).unwrap();
+    }
+    assert_eq!((fsck_errors(&image), image.metadata().unwrap().len()), (None, 256 * MIB));
+
     volume::grow_unmounted(&image, 200 << 30).unwrap();
     assert_eq!(fsck_errors(&image), None);
     volume::mount(&image, &dir).unwrap();
@@ -336,6 +341,12 @@ fn grows_without_free_inodes() {
         (at_rest.used_inodes, at_rest.free_inodes, at_rest.used_bytes),
         (full.used_inodes, 0, full.used_bytes)
     );
+
+    // An earlier resize was interrupted before it had changed anything.
+    fs::write(place.path("image.resizing"), "").unwrap();
+    volume::repair_unfinished_resize(&image).unwrap();
+    assert!(!volume::has_unfinished_resize(&image));
+    assert_eq!(fsck_errors(&image), None);
 
     volume::grow_unmounted(&image, 256 * MIB).unwrap();
     volume::mount(&image, &dir).unwrap();
