@@ -104,6 +104,8 @@ enum ObjectId {
         device: u64,
         inode: u64,
     },
+    /// The inode of a socket.
+    Socket(u64),
     /// The kernel's address of an object such as an eventfd. All of those share one inode.
     OpenFile(u64),
 }
@@ -128,7 +130,12 @@ fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = (ObjectId, PathBu
 /// Identifies the object behind a link in `/proc/PID/fd` or `map_files`, if a migration copies it.
 fn identify_copied(thread: KernelThread, link: &Path) -> Option<(ObjectId, PathBuf)> {
     let path = fs::read_link(link).ok()?;
-    if path.as_os_str().as_encoded_bytes().starts_with(b"anon_inode:") {
+    let text = path.to_str().unwrap_or_default();
+    // This runs in the freeze, and a server has thousands of sockets, so don't stat them.
+    if let Some(inode) = text.strip_prefix("socket:[") {
+        return Some((ObjectId::Socket(inode.strip_suffix(']')?.parse().ok()?), path));
+    }
+    if text.starts_with("anon_inode:") {
         let fd = link.file_name()?.to_str()?.parse().ok()?;
         // A descriptor that has just been closed has the address zero.
         let address = thread.file_address(fd).ok().filter(|address| *address != 0)?;
@@ -136,8 +143,7 @@ fn identify_copied(thread: KernelThread, link: &Path) -> Option<(ObjectId, PathB
     }
 
     let file = fs::metadata(link).ok()?;
-    let kind = file.file_type();
-    let is_copied = kind.is_fifo() || kind.is_socket() || (kind.is_file() && file.nlink() == 0);
+    let is_copied = file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);
     is_copied.then_some((ObjectId::Inode { device: file.dev(), inode: file.ino() }, path))
 }
 
