@@ -34,11 +34,16 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
 /// About as long as a child takes from fork to exec.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
+/// The longest interval between two attempts to take numbers back. It matters only for a file
+/// system that something has kept for that long, such as an administrator's shell.
+const RECLAIM_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
 /// The anonymous device numbers that this process holds.
 #[derive(Debug, Default)]
 pub struct DeviceNumbers {
     pool: Mutex<Pool>,
-    setup_ended: Condvar,
+    /// Notified when a setup or a choice ends.
+    changed: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -61,6 +66,7 @@ pub struct SetupGuard<'a>(&'a DeviceNumbers);
 /// occupied.
 pub(crate) struct Chooser<'a> {
     pool: MutexGuard<'a, Pool>,
+    changed: &'a Condvar,
 }
 
 impl DeviceNumbers {
@@ -76,13 +82,32 @@ impl DeviceNumbers {
         pool.occupy(&[])
     }
 
+    /// Occupies the reserved numbers that are free after `delay`, unless a change comes first.
+    /// Returns the delay for the next call, which is short after a change.
+    ///
+    /// A file system often outlives its removal by a moment. Its number is then the lowest free
+    /// one, which the next mount on the machine would take, as when systemd starts a service.
+    #[must_use]
+    pub fn reclaim(&self, delay: Duration) -> Duration {
+        let waited = self.changed.wait_timeout(self.lock(), delay);
+        let (mut pool, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+        if !wait.timed_out() {
+            return RETRY_DELAY;
+        }
+
+        if let Err(error) = pool.occupy(&[]) {
+            tracing::debug!("failed to occupy free device numbers: {error}");
+        }
+        (delay * 2).clamp(RETRY_DELAY, RECLAIM_INTERVAL_MAX)
+    }
+
     /// Returns the first of `minors` that a file system on this machine has.
     ///
     /// # Errors
     /// Fails if the free numbers can't be occupied: with `EMFILE` at the limit of open files, or
     /// `EPERM` without `CAP_SYS_ADMIN`.
     pub fn find_taken(&self, minors: &[u32]) -> io::Result<Option<u32>> {
-        let mut chooser = Chooser { pool: self.lock() };
+        let mut chooser = Chooser { pool: self.lock(), changed: &self.changed };
         chooser.pool.occupy(minors)?;
         Ok(minors.iter().copied().find(|minor| !chooser.pool.held.contains_key(minor)))
     }
@@ -103,8 +128,8 @@ impl DeviceNumbers {
 
     pub(crate) fn chooser(&self) -> Chooser<'_> {
         let is_busy = |pool: &mut Pool| pool.reserved.is_some() && pool.setups > 0;
-        let waited = self.setup_ended.wait_timeout_while(self.lock(), SETUP_TIMEOUT, is_busy);
-        Chooser { pool: waited.unwrap_or_else(PoisonError::into_inner).0 }
+        let waited = self.changed.wait_timeout_while(self.lock(), SETUP_TIMEOUT, is_busy);
+        Chooser { pool: waited.unwrap_or_else(PoisonError::into_inner).0, changed: &self.changed }
     }
 
     fn lock(&self) -> MutexGuard<'_, Pool> {
@@ -168,6 +193,7 @@ impl Drop for Chooser<'_> {
         if self.pool.reserved.is_some() {
             // After a failure, the next choice tries again.
             let _occupied = self.pool.occupy(&[]);
+            self.changed.notify_all();
         } else {
             self.pool.held.clear();
             self.pool.below.clear();
@@ -178,7 +204,7 @@ impl Drop for Chooser<'_> {
 impl Drop for SetupGuard<'_> {
     fn drop(&mut self) {
         self.0.lock().setups -= 1;
-        self.0.setup_ended.notify_all();
+        self.0.changed.notify_all();
     }
 }
 

@@ -1,6 +1,7 @@
 //! Maps the device numbers that the cluster gives to tasks onto this machine's.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use dray_linux::BOOT_ID_PATH;
@@ -32,7 +33,7 @@ const OPEN_FILES_MIN: u64 = 2 * *ANONYMOUS_MINORS.end() as u64;
 impl Machine {
     /// Reserves the device numbers that the cluster gives to tasks, on a background thread. Another
     /// mount on this machine could otherwise take a number that a migrating task needs to keep.
-    /// Containers that start meanwhile wait until the thread has finished.
+    /// Containers that start meanwhile wait until the thread has them all.
     pub(super) fn reserve_device_numbers(&self) -> Result<()> {
         // Each reserved number is held by an open descriptor, so raise the limit as far as allowed.
         let maximum = getrlimit(Resource::Nofile).maximum;
@@ -51,10 +52,16 @@ impl Machine {
 
         let machine = self.clone();
         std::thread::spawn(move || {
-            if let Err(error) = machine.runtime.device_numbers().reserve(ANONYMOUS_MINORS) {
+            let numbers = machine.runtime.device_numbers();
+            if let Err(error) = numbers.reserve(ANONYMOUS_MINORS) {
                 tracing::error!(
                     "failed to reserve device numbers, so tasks can't migrate here: {error}"
                 );
+            }
+
+            let mut delay = Duration::ZERO;
+            loop {
+                delay = numbers.reclaim(delay);
             }
         });
 

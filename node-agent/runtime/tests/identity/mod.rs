@@ -9,12 +9,14 @@ use std::fs::{self, File};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use dray_linux::inodes::create_unnamed;
 use dray_migration::files::{TreeApplyError, TreeReceiver, TreeSender, TreeState};
 use dray_runtime::Bundle;
 use dray_volume::LayerDisk;
 use proptest::prelude::*;
+use rustix::mount::{FsOpenFlags, fsconfig_create, fsopen};
 
 use crate::Checkpoint;
 use crate::mutator::Mutator;
@@ -251,4 +253,13 @@ fn reserved_device_numbers_are_given_out_and_taken_back() {
     let returning = node.script("clashing@2", "sleep 99");
     mount_for_restore(&node, &returning, &[811, 804]);
     assert_eq!(minors(&returning), [811, 804]);
+
+    // Nor may the machine's own mounts, such as those of a service that systemd starts.
+    let open = File::open(&returning.filesystems()[1].mount).unwrap();
+    node.runtime.delete(&returning.instance).unwrap();
+    drop(open);
+    let _next_delay = numbers.reclaim(Duration::ZERO);
+    let foreign = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC).unwrap();
+    fsconfig_create(&foreign).unwrap();
+    assert_eq!(numbers.find_taken(&[804]).unwrap(), None);
 }
