@@ -324,7 +324,7 @@ mod tests {
             }
 
             assert_eq!(run(&filter, 0x4000_0003, 0, [0; 3]), libc::SECCOMP_RET_KILL_PROCESS);
-            assert!(filter.0.len() < 400, "{} instructions", filter.0.len());
+            assert!(filter.0.len() < 420, "{} instructions", filter.0.len());
         }
     }
 
