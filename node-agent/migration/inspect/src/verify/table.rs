@@ -67,8 +67,8 @@ compared! {
                             linked), the peer, the backlog of a listener"
     Queues "queues" Both "The amount of data queued in pipes, Unix sockets and external TCP \
                           connections; the number of Unix datagrams; end-of-file state; urgent \
-                          data, which is never migrated. A pending error on a TCP connection \
-                          becomes `ECONNRESET`"
+                          data, sent or received, which is never migrated. A pending error on a \
+                          TCP connection becomes `ECONNRESET`"
     SocketOptions "socket options" Both "About a hundred socket, IP, IPv6, TCP, UDP and netlink \
                                          options, including congestion control"
     Multicast "multicast groups" Dray "The multicast memberships of each socket, with their \
