@@ -109,8 +109,7 @@ pub(crate) fn source_loses_power(lab: &mut VmTestEnv) -> Result<String> {
 
     let aborted = await_phase(cluster, known, Migration::is_finished)?;
     // The reason depends on what is noticed first: the silent node, or its broken memory stream.
-    let why =
-        [FAILING_NODE, "stream ended unexpectedly"].iter().any(|why| aborted.failure.contains(why));
+    let why = [FAILING_NODE, "source's stream"].iter().any(|why| aborted.failure.contains(why));
     ensure!(
         aborted.phase == "aborted" && why,
         "expected the migration in pre-copy to abort because of the power failure, got {} {}",
