@@ -131,6 +131,9 @@ fn purges(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     // The schedulers rewrite their key from within their sandbox.
     cluster.as_admin("cluster rotate-key")?;
+
+    // The second task may have restarted on machine 3's newer CPU, from which it can't migrate.
+    cluster.ctl("scale workload redis --replicas 1 --wait")?;
     cluster.as_admin("node remove machine-3")?;
     if cluster.await_running(TASK, None)?.node != "machine-2" {
         cluster.migrate(TASK, "machine-2")?;
