@@ -107,14 +107,15 @@ impl Precopy {
             reporter.report_start(self.round_number());
         }
 
-        self.trees.volumes.skip_blocks_on_target(&self.stream)?;
-        self.send_container_logs()?;
+        // The timeout starts here, because the leader's deadline doesn't wait for these two steps.
         let mut state = RoundState {
             began: Instant::now(),
             last_scan_at: None,
             measured: RoundMeasurement::default(),
             converged: false,
         };
+        self.trees.volumes.skip_blocks_on_target(&self.stream)?;
+        self.send_container_logs()?;
 
         loop {
             let decision = self.scan_and_decide(&mut state)?;
@@ -233,7 +234,7 @@ impl Precopy {
         let source = &self.source;
         let cancel = &self.cancel;
         self.trees.send_logs(&|| !cancel.is_cancelled() && !is_urgent(source, migration))?;
-        self.sync_with_target(number)
+        self.sync_with_target(number, None).map(drop)
     }
 
     /// Scans for changed memory and files, decides the next pre-copy step (such as another round or
@@ -326,7 +327,7 @@ impl Precopy {
 
         // The target must know of a new memfd before its pages arrive on the parallel connections.
         if self.engine.take_new_memfds() {
-            self.sync_with_target(number)?;
+            self.sync_with_target(number, None)?;
         }
 
         // Content is counted before compression, and link bytes as they are sent.
@@ -334,9 +335,14 @@ impl Precopy {
         let content_bytes_before = self.stream.outbox.content();
         let timeout_at = state.began + self.controller.timeout();
         let should_continue = self.continue_until(timeout_at);
+        let cancel_at = self.controller.cancels_on_timeout().then_some(timeout_at);
 
+        // A pre-restore's first round needs the files before the memory.
+        if self.engine.needs_round() {
+            self.send_mount_points(number, cancel_at, &should_continue)?;
+        }
         self.send_changes(number, &should_continue)?;
-        let is_stored = self.end_round(number, timeout_at, &should_continue)?;
+        let is_stored = self.end_round(number, cancel_at, &should_continue)?;
         if !is_stored {
             return self.fail_unless_converged(state);
         }
@@ -375,10 +381,6 @@ impl Precopy {
 
     /// Sends the changed memory, and then the changed files.
     fn send_changes(&mut self, round: u32, should_continue: &dyn Fn() -> bool) -> Result<()> {
-        // A pre-restore's first round needs the files before the memory.
-        if self.engine.needs_round() {
-            self.send_mount_points(round, should_continue)?;
-        }
         self.send_memory(should_continue)?;
         self.trees.send_while(should_continue)?;
 
@@ -413,19 +415,17 @@ impl Precopy {
         sent
     }
 
-    /// Waits until the target has stored a whole round. Returns `false` if `timeout_at` comes first
-    /// and the migration's policy is to cancel on timeout. Under other policies, it keeps waiting.
+    /// Waits until the target has stored a whole round. Returns `false` if `cancel_at` comes first.
     fn end_round(
         &mut self,
         number: u32,
-        timeout_at: Instant,
+        cancel_at: Option<Instant>,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<bool> {
         // Wait for the pages on the parallel connections first. Otherwise the next round's copy of
         // a page could overtake this round's.
         self.stream.outbox.block_on(self.stream.flush_memory_streams(number))??;
 
-        let cancel_at = self.controller.cancels_on_timeout().then_some(timeout_at);
         if cancel_at.is_some_and(|cancel_at| Instant::now() >= cancel_at) {
             return Ok(false);
         }
@@ -436,25 +436,30 @@ impl Precopy {
             self.stream.outbox.lift_limit();
         }
 
-        // Mark the round's end on the main stream, which the target acknowledges.
-        self.stream.outbox.put(OutboxItem::round(number))?;
-        self.wait_for_round_ack(number, cancel_at)
+        self.sync_with_target(number, cancel_at)
     }
 
-    /// Sends the file trees, in which a pre-restore mounts and maps from its first update on.
-    fn send_mount_points(&mut self, round: u32, should_continue: &dyn Fn() -> bool) -> Result<()> {
+    /// Sends the file trees, in which a pre-restore mounts and maps from its first update on. Falls
+    /// back to CRIU if the target doesn't have them in time.
+    fn send_mount_points(
+        &mut self,
+        round: u32,
+        cancel_at: Option<Instant>,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<()> {
         self.trees.send_trees_while(should_continue)?;
-        if !should_continue() {
-            return self.fall_back(&dray_prerestore::Error::from(Unsupported::NoTime).into());
+        let is_stored = should_continue() && self.sync_with_target(round, cancel_at)?;
+        if !is_stored {
+            self.fall_back(&dray_prerestore::Error::from(Unsupported::NoTime).into())?;
         }
-
-        self.sync_with_target(round)
+        Ok(())
     }
 
-    /// Waits, without a deadline, until the target has stored all that was sent on the main stream.
-    fn sync_with_target(&mut self, round: u32) -> Result<()> {
+    /// Waits until the target has stored all that was sent on the main stream. Returns `false` if
+    /// `deadline` passes first.
+    fn sync_with_target(&mut self, round: u32, deadline: Option<Instant>) -> Result<bool> {
         self.stream.outbox.put(OutboxItem::round(round))?;
-        self.wait_for_round_ack(round, None).map(drop)
+        self.wait_for_round_ack(round, deadline)
     }
 
     /// Handles a timeout in the middle of a pre-copy round. Fails unless pre-copy had converged, in

@@ -482,6 +482,23 @@ fn heavy_file_writes_time_out_or_throttle() -> Result<()> {
     })
 }
 
+/// The files fit into the send queue, so the source is waiting for the target when its time is up.
+#[test]
+fn source_explains_timeout_while_files_are_queued() -> Result<()> {
+    with_cluster("queued", THREE_NODES, |cluster| {
+        let load = ["--mib=1", "--files=/var/load", "--file-kib=112"];
+        let never = "{ mode: precopy, timeout: 6s, downtimeBudget: 50ms, bandwidth: 1Mi }";
+        let mut scene = LoadFixture::start(cluster, &load, never)?;
+
+        let name = scene.start_migration(cluster)?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "aborted")?;
+        ensure!(migration.failure.contains("the freeze would take"), "{}", migration.failure);
+
+        scene.finish()
+    })
+}
+
 #[test]
 fn migration_group_is_atomic() -> Result<()> {
     with_cluster("group", THREE_NODES, |cluster| {
