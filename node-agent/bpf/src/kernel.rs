@@ -64,6 +64,14 @@ pub struct ThreadRecord {
     pub blocked_signals: u64,
 }
 
+impl ThreadRecord {
+    /// Returns the pending signals that the thread doesn't block, as in a `sigset_t`.
+    #[must_use]
+    pub fn deliverable_signals(&self) -> u64 {
+        self.pending_signals & !self.blocked_signals
+    }
+}
+
 /// One memory mapping, as read from the kernel's `vm_area_struct`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vma {

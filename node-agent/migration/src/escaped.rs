@@ -51,7 +51,7 @@ fn describe_danger(thread: &ThreadRecord) -> Option<&'static str> {
     if thread.code_segment != USER_CS_64 {
         return Some("has a thread in 32-bit mode");
     }
-    if thread.pending_signals & !thread.blocked_signals & STOP_SIGNALS != 0 {
+    if thread.deliverable_signals() & STOP_SIGNALS != 0 {
         return Some("has a pending stop signal (send SIGCONT to clear it)");
     }
 

@@ -75,7 +75,7 @@ impl ExpectedSignals {
 }
 
 fn has_deliverable_signal(thread: &ThreadRecord) -> bool {
-    thread.pending_signals & !thread.blocked_signals != 0
+    thread.deliverable_signals() != 0
 }
 
 impl InterruptibleCall {

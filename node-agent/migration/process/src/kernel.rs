@@ -18,6 +18,7 @@ use std::ops::Range;
 pub use aio::AioRequests;
 use dray_bpf::kernel::ThreadScope;
 pub use dray_bpf::kernel::{SMALL_FILE_BYTES_MAX, SmallFile, ThreadRecord};
+pub use files::is_urgent_data_unacknowledged;
 use memory::Address;
 pub(crate) use memory::programs;
 pub use memory::read_kernel;

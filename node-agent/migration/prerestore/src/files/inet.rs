@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 
+use dray_process::kernel::is_urgent_data_unacknowledged;
 use serde::{Deserialize, Serialize};
 
 use super::Stage;
@@ -285,8 +286,8 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     require_unset(&tcp, &key_members)?;
 
     // Urgent data that the peer hasn't acknowledged would be sent again as ordinary data.
-    let urgent_bytes = tcp.get::<u32>("snd_up")?.wrapping_sub(tcp.get("snd_una")?);
-    require(urgent_bytes.cast_signed() <= 0, Unsupported::SocketFeature("snd_up"))?;
+    let is_urgent = is_urgent_data_unacknowledged(tcp.get("snd_up")?, tcp.get("snd_una")?);
+    require(!is_urgent, Unsupported::SocketFeature("snd_up"))?;
 
     // An upper layer protocol such as kTLS, and urgent data that has arrived.
     require_unset(&tcp, &["inet_conn.icsk_ulp_ops", "urg_data"])

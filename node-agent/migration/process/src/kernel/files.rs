@@ -15,6 +15,12 @@ const SEARCHED_DATAGRAMS_MAX: usize = 1024;
 /// `TCP_LISTEN`, which Unix sockets use too.
 const LISTENING: u8 = 10;
 
+/// Compares the sequence numbers `snd_up` and `snd_una` of a `tcp_sock`, which wrap around.
+#[must_use]
+pub fn is_urgent_data_unacknowledged(urgent_end: u32, acknowledged: u32) -> bool {
+    urgent_end.wrapping_sub(acknowledged).cast_signed() > 0
+}
+
 impl KernelThread {
     /// Counts the unread datagrams of a socket. Peeking can't: it shows an empty one only once.
     ///
@@ -89,7 +95,7 @@ impl KernelThread {
         let socket = self.socket(fd)?;
         let urgent_end = socket.member("tcp_sock", "snd_up")?.read_u32()?;
         let acknowledged = socket.member("tcp_sock", "snd_una")?.read_u32()?;
-        Ok(urgent_end.wrapping_sub(acknowledged).cast_signed() > 0)
+        Ok(is_urgent_data_unacknowledged(urgent_end, acknowledged))
     }
 
     /// Returns whether linkat(2) can name a file that has no name: the file was created with
