@@ -59,8 +59,7 @@ pub(super) fn record(
         peers::record(&socket, subject, context.container, into)?;
         record_unix(object, &socket, context, into)
     } else if socket.is_tcp() {
-        record_urgent_output(object, &socket, context, into)?;
-        record_tcp(&socket, subject, context.container.side, into)
+        record_tcp(object, &socket, context, into)
     } else if socket.is_ip() {
         multicast::record(&socket, subject, &context.groups, into);
         record_addresses(addresses(&socket), subject, into);
@@ -132,15 +131,9 @@ fn record_unix(
 /// Records urgent data in a send queue. A restore would send it again as ordinary data.
 fn record_urgent_output(
     object: &OpenObject,
-    socket: &Socket<'_>,
     context: &ObjectContext<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
-    let is_source = context.container.side == Side::Source;
-    if !is_source || socket.listens || unacknowledged_bytes(socket.fd)? == 0 {
-        return Ok(());
-    }
-
     let subject = object.holder.subject();
     let holder = KernelThread::get(context.container.pid_of(subject)?)?;
     if holder.is_sending_urgent_data(object.holder.fd)? {
@@ -151,11 +144,13 @@ fn record_urgent_output(
 
 /// Records as much of a TCP socket's state as stays constant while its processes are frozen.
 fn record_tcp(
+    object: &OpenObject,
     socket: &Socket<'_>,
-    subject: FactSubject,
-    side: Side,
+    context: &ObjectContext<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
+    let subject = object.holder.subject();
+    let side = context.container.side;
     let mut info = [0; INFO_BYTES];
     socket::get(socket.fd, (libc::IPPROTO_TCP, libc::TCP_INFO), &mut info)?;
     let (local, peer) = addresses(socket);
@@ -168,6 +163,11 @@ fn record_tcp(
         record_addresses((local, None), subject, into);
         into.record(Row::Sockets, subject, Property::Backlog, backlog);
         return Ok(());
+    }
+
+    let unacknowledged = unacknowledged_bytes(socket.fd)?;
+    if side == Side::Source && unacknowledged > 0 {
+        record_urgent_output(object, context, into)?;
     }
 
     let [tcp_state, ..] = info;
@@ -184,12 +184,7 @@ fn record_tcp(
         }
         ESTABLISHED | CLOSE_WAIT if !is_within_same_task => {
             record_addresses((local, peer), subject, into);
-            into.record(
-                Row::Queues,
-                subject,
-                Property::UnacknowledgedBytes,
-                unacknowledged_bytes(socket.fd)?,
-            );
+            into.record(Row::Queues, subject, Property::UnacknowledgedBytes, unacknowledged);
             record_unread(socket, subject, into)?;
         }
         // The kernel keeps advancing a connection that is opening or closing, so the source records
