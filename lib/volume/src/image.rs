@@ -200,6 +200,33 @@ pub(crate) fn read_superblock(image: &Path) -> Result<Superblock, VolumeIoError>
     Ok(Superblock { length_bytes: blocks.saturating_mul(BLOCK_BYTES), usage })
 }
 
+/// Returns whether a volume is smaller than `size_bytes`, or an interrupted [`grow`] must be
+/// repeated.
+///
+/// # Errors
+/// Fails if the image doesn't exist.
+pub fn needs_to_grow(image: &Path, size_bytes: u64) -> Result<bool, VolumeIoError> {
+    let length_bytes = fs::metadata(image).map_err(failed("stat", image))?.len();
+    Ok(length_bytes < size_bytes || growth_marker_of(image).exists())
+}
+
+/// The image grows before its file system does. This file exists until both have the same size.
+fn growth_marker_of(image: &Path) -> PathBuf {
+    image.with_added_extension("growing")
+}
+
+/// Records that an image is as long as its file system.
+pub(crate) fn remove_growth_marker(image: &Path) -> Result<(), VolumeIoError> {
+    remove_if_present(&growth_marker_of(image))
+}
+
+fn remove_if_present(path: &Path) -> Result<(), VolumeIoError> {
+    match fs::remove_file(path) {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(failed("remove", path)(cause)),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
 /// Grows a volume, even while it is mounted and being written to. Blocks while the volume is
 /// frozen. The size is rounded up to whole 4 KiB blocks. If the call is interrupted, repeat it.
 ///
@@ -214,6 +241,8 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     }
 
     tracing::debug!(?image, old_bytes, size_bytes, "growing a volume");
+    let marker = growth_marker_of(image);
+    File::create(&marker).map_err(failed("create", &marker))?;
     file.set_len(size_bytes).map_err(failed("extend", image))?;
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     device.refresh_capacity()?;
@@ -226,7 +255,8 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
         device.refresh_capacity()?;
     }
 
-    resized
+    resized?;
+    Ok(remove_growth_marker(image)?)
 }
 
 fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<(), GrowError> {
@@ -244,12 +274,7 @@ fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<
 /// Creates an empty sparse file that only root can read, replacing any leftover from an earlier
 /// attempt.
 pub(crate) fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, VolumeIoError> {
-    match fs::remove_file(path) {
-        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-            return Err(failed("replace", path)(cause));
-        }
-        Ok(()) | Err(_) => {}
-    }
+    remove_if_present(path)?;
 
     let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
     let file = open.map_err(failed("create", path))?;

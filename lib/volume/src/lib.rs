@@ -69,7 +69,8 @@ pub use counters::Sectors;
 pub use error::VolumeIoError;
 pub use health::has_lost_writes;
 pub use image::{
-    CreateError, GrowError, SIZE_BYTES_MIN, create, grow, is_volume, sync_parent, usage_at_rest,
+    CreateError, GrowError, SIZE_BYTES_MIN, create, grow, is_volume, needs_to_grow, sync_parent,
+    usage_at_rest,
 };
 pub use layer::LayerDisk;
 pub use link::{LinkId, ReplicaLink};

@@ -11,7 +11,9 @@ use rustix::fs::fstatvfs;
 
 use crate::blocks::BLOCK_BYTES;
 use crate::error::{VolumeIoError, failed};
-use crate::image::{GrowError, read_superblock, remove_lost_and_found, sync_parent};
+use crate::image::{
+    GrowError, read_superblock, remove_growth_marker, remove_lost_and_found, sync_parent,
+};
 use crate::loop_device::{self, LoopDevice};
 use crate::mount::{MountError, Provisioning, mount_detached};
 
@@ -33,7 +35,9 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     if matches!(grown, Ok(()) | Err(GrowError::Tool { .. })) {
         clean_up_after_e2fsck(image)?;
     }
-    grown
+
+    grown?;
+    Ok(remove_growth_marker(image)?)
 }
 
 /// Returns whether a volume needs [`repair_unfinished_resize`] before it may be mounted.
@@ -65,7 +69,6 @@ fn clean_up_after_e2fsck(image: &Path) -> Result<(), GrowError> {
 struct LockedImage<'a> {
     path: &'a Path,
     lock: File,
-    marker: PathBuf,
 }
 
 impl<'a> LockedImage<'a> {
@@ -77,7 +80,7 @@ impl<'a> LockedImage<'a> {
             return Err(GrowError::Mounted { image: path.to_owned() });
         }
 
-        Ok(Self { path, lock, marker: marker_of(path) })
+        Ok(Self { path, lock })
     }
 
     fn grow(self, size_bytes: u64) -> Result<(), GrowError> {
@@ -87,8 +90,9 @@ impl<'a> LockedImage<'a> {
             self.run("e2fsck", &["-f", "-p"], ERRORS_FIXED)?;
         }
 
-        File::create(&self.marker).map_err(failed("create", &self.marker))?;
-        sync_parent(&self.marker)?;
+        let marker = marker_of(self.path);
+        File::create(&marker).map_err(failed("create", &marker))?;
+        sync_parent(&marker)?;
         self.set_length(size_bytes)?;
         // resize2fs needs `-f` because a read-only check isn't recorded.
         if let Err(error) = self.run("resize2fs", &["-f"], 0) {
@@ -136,7 +140,8 @@ impl<'a> LockedImage<'a> {
 
     fn remove_marker(&self) -> Result<(), VolumeIoError> {
         self.lock.sync_all().map_err(failed("sync", self.path))?;
-        fs::remove_file(&self.marker).map_err(failed("remove", &self.marker))
+        let marker = marker_of(self.path);
+        fs::remove_file(&marker).map_err(failed("remove", &marker))
     }
 
     fn run(

@@ -69,11 +69,6 @@ impl LocalVolume {
         self.dir.join("files")
     }
 
-    /// Path of an empty marker file that exists while the volume is being resized.
-    fn resize_marker(&self) -> PathBuf {
-        self.dir.join("growing")
-    }
-
     /// Whether the volume is mounted, which means that its task is on this node.
     pub(crate) fn is_mounted(&self) -> bool {
         volume::usage(&self.image(), &self.mount_point()).is_ok()
@@ -394,10 +389,9 @@ fn mount_and_grow(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) ->
 fn grow_before_start(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
     match grow(local, volume.size_bytes) {
         Ok(()) => Ok(()),
-        // Some kernels don't support online resizing, so resize the volume unmounted instead. The
-        // failed `grow` has left its marker of an unfinished resize, which a success removes.
+        // Some kernels don't support online resizing, so resize the volume unmounted instead.
         Err(GrowError::Refused { .. }) => match grow_unmounted(local, volume.size_bytes, minor) {
-            Ok(()) => Ok(std::fs::remove_file(local.resize_marker())?),
+            Ok(()) => Ok(()),
             Err(GrowError::Tool { message, .. }) => {
                 tracing::warn!(
                     volume = volume.name,
@@ -445,22 +439,12 @@ pub(crate) fn grow_mounted_volumes(
 /// Grows a mounted volume to `size_bytes` if it is smaller.
 fn grow(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
     let image = local.image();
-    let growing = local.resize_marker();
-    let failed = |cause| {
-        GrowError::Failed(VolumeIoError { operation: "enlarge", path: image.clone(), cause })
-    };
-
-    // The image file grows before its filesystem does, so its length is meaningless after an
-    // interrupted resize.
-    if !growing.exists() && std::fs::metadata(&image).map_err(failed)?.len() >= size_bytes {
+    if !volume::needs_to_grow(&image, size_bytes)? {
         return Ok(());
     }
 
     local.provisioning.allocate(&image, size_bytes)?;
-    std::fs::write(&growing, "").map_err(failed)?;
-    volume::grow(&image, size_bytes)?;
-
-    std::fs::remove_file(&growing).map_err(failed)
+    volume::grow(&image, size_bytes)
 }
 
 /// Resizes a volume offline and remounts it. The volume's task must not be running.

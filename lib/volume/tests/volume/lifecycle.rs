@@ -206,7 +206,14 @@ fn grows_offline() {
     fs::write(dir.join("file"), "content").unwrap();
     volume::unmount(&dir).unwrap();
     wait_until_detached(&image);
+
+    // An online resize was interrupted after it had extended the image.
+    fs::write(place.path("image.growing"), "").unwrap();
+    File::options().write(true).open(&image).unwrap().set_len(64 * MIB).unwrap();
+    assert!(volume::needs_to_grow(&image, 64 * MIB).unwrap());
+
     volume::grow_unmounted(&image, 64 * MIB).unwrap();
+    assert!(!volume::needs_to_grow(&image, 64 * MIB).unwrap());
     assert_eq!(fsck_errors(&image), None);
     volume::mount(&image, &dir).unwrap();
     assert!(volume::usage(&image, &dir).unwrap().size_bytes > 48 * MIB);

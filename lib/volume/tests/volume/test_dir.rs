@@ -85,11 +85,14 @@ pub(crate) fn grow(image: &Path, size_bytes: u64) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let mine = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap().trim();
     let allowed = u64::from_str_radix(mine, 16).unwrap() >> 24 & 1 == 1;
-    match volume::grow(image, size_bytes) {
+    let has_grown = match volume::grow(image, size_bytes) {
         Err(GrowError::Refused { .. }) if !allowed => false,
         result => {
             result.unwrap();
             true
         }
-    }
+    };
+
+    assert_eq!(volume::needs_to_grow(image, size_bytes).unwrap(), !has_grown);
+    has_grown
 }
