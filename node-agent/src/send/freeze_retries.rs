@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use dray_model::Backoff;
-use dray_model::migration::FreezeTrigger;
 use tokio::task::block_in_place;
 
 use super::engine::Engine;
@@ -16,6 +15,7 @@ use super::frozen::FrozenContainer;
 use super::outgoing::{
     OutgoingTransfer, TransferFailure, failed_while_frozen, failed_while_running,
 };
+use super::precopy::is_group_member;
 use super::preflight::waits_for_blockers;
 use super::thaw;
 use super::throttle::Throttle;
@@ -175,12 +175,7 @@ impl OutgoingTransfer<'_> {
         self.source.aborted_pre_restores.put(self.id, ());
         block_in_place(|| engine.fall_back(cause))?;
 
-        // Only the members of a migration group wait for a signal to freeze.
-        let is_in_group = self
-            .request
-            .migration
-            .as_ref()
-            .is_some_and(|migration| migration.freeze == FreezeTrigger::Wait);
+        let is_in_group = self.request.migration.as_ref().is_some_and(is_group_member);
         ensure!(
             !is_in_group,
             "{cause:#}, and the frozen group can't wait for CRIU's pre-copy: try again"

@@ -213,7 +213,15 @@ impl Precopy {
         Ok(())
     }
 
+    /// Switches from pre-restore to CRIU, which has to copy all memory again. Fails if the leader
+    /// counts this task as converged, because it may then freeze the task's group at any time.
     fn fall_back(&mut self, cause: &anyhow::Error) -> Result<()> {
+        let is_in_group = self.migration.as_ref().is_some_and(is_group_member);
+        if is_in_group && self.reported_converged && self.engine.is_pre_restore() {
+            self.source.aborted_pre_restores.put(&self.id, ());
+            bail!("{cause:#}, and the converged group can't wait for CRIU's pre-copy: try again");
+        }
+
         self.controller.start_over();
         self.engine.fall_back(cause)
     }
@@ -344,7 +352,8 @@ impl Precopy {
         self.send_changes(number, &should_continue)?;
         let is_stored = self.end_round(number, cancel_at, &should_continue)?;
         if !is_stored {
-            return self.fail_unless_converged(state);
+            self.fail_unless_converged(state)?;
+            return self.sleep(pause);
         }
 
         // Measure the round for the next decision.
@@ -540,6 +549,11 @@ fn freeze_instruction(source: &MigrationSource, migration: Option<MigrationId>) 
     let assignment = source.node.assignment();
     let migration = migration.and_then(|id| assignment.migrations.get(&id));
     migration.map_or(FreezeTrigger::WhenReady, |migration| migration.freeze)
+}
+
+/// Only the members of a migration group start by waiting for a signal to freeze.
+pub(super) fn is_group_member(migration: &MigrationAssignment) -> bool {
+    migration.freeze == FreezeTrigger::Wait
 }
 
 /// Returns whether the scheduler demands that the migrating task be frozen immediately, in which

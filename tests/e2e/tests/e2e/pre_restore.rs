@@ -431,6 +431,36 @@ fn frozen_group_does_not_wait_for_a_fallback() -> Result<()> {
 }
 
 #[test]
+fn converged_group_member_does_not_start_over() -> Result<()> {
+    /// The copy on the target can't follow a change to the path of a file that it has mapped.
+    const SCRIPT: &str = "pause('ready'); os.chmod('/usr', 0o751)\n";
+    let manifest = script_manifest(SCRIPT).replace("type: service", "replicas: 2");
+
+    with_cluster("pre-converged", THREE_NODES, |cluster| {
+        cluster.import("python")?;
+        cluster.ctl(&["cordon", "node-3"])?;
+        cluster.apply(&manifest)?;
+        wait_for_step(cluster, "ready")?;
+        cluster.wait_for_output(&["logs", "subject-1"], "ready")?;
+        cluster.ctl(&["uncordon", "node-3"])?;
+
+        // One member converges while the other is held back, and then needs CRIU.
+        let slow_node = cluster.task("subject-1")?.node;
+        let pause = cluster.failpoint(&slow_node, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        cluster.migrate_with(TASK, "node-3", &["subject-1", "--group", "--engine=auto"])?;
+        let converged = wait::until("a member to converge", Duration::from_secs(60), || {
+            Ok(cluster.migrations()?.into_iter().find(|migration| migration.phase == "converged"))
+        })?;
+        resume(cluster)?;
+
+        let failure = cluster.wait_for_migration(&converged.name)?.failure;
+        drop(pause);
+        ensure!(failure.contains("can't wait for CRIU's pre-copy"), "{failure}");
+        Ok(())
+    })
+}
+
+#[test]
 fn failures_leave_the_task_intact() -> Result<()> {
     with_cluster("pre-failures", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
