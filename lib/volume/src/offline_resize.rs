@@ -47,12 +47,22 @@ pub fn has_unfinished_resize(image: &Path) -> bool {
 }
 
 /// Repairs an unmounted volume whose offline resize didn't finish. It then has its old size, or the
-/// new one. Waits for a `resize2fs` that still runs.
+/// new one. Waits for a `resize2fs` that still runs. Does nothing to any other volume.
 ///
 /// # Errors
 /// Fails if the volume is mounted, the disk is full, or the file system is beyond repair.
 pub fn repair_unfinished_resize(image: &Path) -> Result<(), GrowError> {
-    LockedImage::unmounted(image)?.repair()?;
+    if !has_unfinished_resize(image) {
+        return Ok(());
+    }
+
+    let locked = LockedImage::unmounted(image)?;
+    // The lock's last holder may have finished the resize, or the repair.
+    if has_unfinished_resize(image) {
+        locked.repair()?;
+    }
+    drop(locked);
+
     clean_up_after_e2fsck(image)
 }
 

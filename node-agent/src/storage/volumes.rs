@@ -92,6 +92,9 @@ fn snapshot_input(
 ) -> anyhow::Result<SnapshotInput> {
     let local = local_volume(&volumes.machine, dir);
     local.finish_replication()?;
+    // Nobody could tell that a copy of a half-resized image needs a repair.
+    dray_volume::repair_unfinished_resize(&local.image())?;
+
     let source = if local.is_mounted() { Some(track(&local)?) } else { None };
     Ok(SnapshotInput { image: local.image(), files: local.mount_point(), source })
 }

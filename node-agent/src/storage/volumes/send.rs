@@ -247,8 +247,9 @@ impl Replicator {
     /// Returns whether a volume snapshot has to wait because the volume's task is starting,
     /// stopping, finishing a migration or being checkpointed.
     fn must_wait(&self, machine: &Machine) -> bool {
+        // A volume that stays unmounted beside the others is damaged, and its replica may not be.
         let is_mounted =
-            self.spec.members.iter().any(|one| local_volume(machine, &one.dir).is_mounted());
+            self.spec.members.iter().all(|one| local_volume(machine, &one.dir).is_mounted());
         let is_busy = is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir)
             && !self.is_in_precopy();
         !self.spec.idle && (!is_mounted || is_busy)

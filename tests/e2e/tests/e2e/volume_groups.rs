@@ -1,6 +1,10 @@
 //! A task's volumes form one consistency group for replication, backups and drains. A volume
 //! replica is either complete or reported as incomplete.
 
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -66,6 +70,10 @@ fn scale(cluster: &Cluster, replicas: &str) -> Result<()> {
     })
 }
 
+fn image_of(cluster: &Cluster, node: &str, directory: &str) -> Result<PathBuf> {
+    Ok(cluster.data_dir(node)?.join("volumes").join(directory).join("image"))
+}
+
 #[test]
 fn group_is_exported_drained_and_attached_atomically() -> Result<()> {
     with_cluster("volume-group", TWO_NODES, |cluster| {
@@ -100,6 +108,72 @@ fn group_is_exported_drained_and_attached_atomically() -> Result<()> {
             "the attached volumes don't have the exported data"
         );
         cluster.audit()
+    })
+}
+
+#[test]
+fn volume_that_fails_to_mount_does_not_replace_its_replica() -> Result<()> {
+    /// Where ext4 keeps its magic number.
+    const MAGIC_OFFSET: u64 = 1080;
+
+    with_cluster("unmountable", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply(&counter("replicas: 2, replicationInterval: 5s, maxLag: 10s"))?;
+        let home = cluster.wait_running("db-0")?.node;
+        let replica = wait::until("a replica", WAIT_TIMEOUT, || {
+            Ok(cluster.volumes()?.remove(0).copy.filter(|copy| copy.at.is_some()))
+        })?;
+
+        // Damage a copy of the first volume's image, which the mounted file system can't overwrite.
+        let image = image_of(cluster, &home, &cluster.volumes()?[0].directory)?;
+        let damaged = image.with_extension("damaged");
+        cluster.kill(&home)?;
+        fs::copy(&image, &damaged)?;
+        File::options().write(true).open(&damaged)?.write_all_at(&[0, 0], MAGIC_OFFSET)?;
+        fs::rename(&damaged, &image)?;
+        cluster.ctl(&["local", "reboot", &home])?;
+
+        wait_for_output(cluster, "describe task db-0", "failed to open volume db-0/data")?;
+        wait_for_output(cluster, "get events", "ReplicaBehind")?;
+        wait::until_ok("the failover", WAIT_TIMEOUT, || {
+            cluster.ctl(&["volume", "failover", "db-0"]).map(drop)
+        })?;
+        wait::until("the task to run on its replica", WAIT_TIMEOUT, || {
+            Ok(Some(cluster.wait_running("db-0")?).filter(|task| task.node == replica.node))
+        })?;
+        cluster.ctl(&["exec", "db-0", "--", "ls", "/data"]).map(drop)
+    })
+}
+
+#[test]
+fn interrupted_resize_is_repaired_before_a_move() -> Result<()> {
+    with_cluster("half-resized", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply(&counter(""))?;
+        let home = cluster.wait_running("db-0")?.node;
+        let away = cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
+        let is_sound = || {
+            let volume = cluster.volumes()?.remove(0);
+            let image = image_of(cluster, &volume.node, &volume.directory)?;
+            anyhow::Ok(Command::new("e2fsck").arg("-fn").arg(image).output()?.status.success())
+        };
+
+        scale(cluster, "0")?;
+        let image = image_of(cluster, &home, &cluster.volumes()?[0].directory)?;
+        wait::until_ok("the volume to be unmounted", WAIT_TIMEOUT, || {
+            let superblock = Command::new("dumpe2fs").arg("-h").arg(&image).output()?.stdout;
+            ensure!(!String::from_utf8(superblock)?.contains("needs_recovery"));
+            Ok(())
+        })?;
+
+        // A used block that is marked as free doesn't prevent a mount.
+        Command::new("debugfs").args(["-w", "-R", "freeb 1"]).arg(&image).output()?;
+        fs::write(image.with_extension("resizing"), "")?;
+        ensure!(!is_sound()?, "debugfs did no damage");
+
+        cluster.ctl(&["volume", "move", "db-0/data", "--to", &away])?;
+        ensure!(is_sound()?, "the volume has moved without its repair");
+        Ok(())
     })
 }
 
@@ -149,7 +223,7 @@ fn compose_volume_follows_its_service() -> Result<()> {
                 )
             };
             let services: String = services.iter().map(service).collect();
-            std::fs::write(
+            fs::write(
                 &file,
                 format!("name: shop\nservices:\n{services}volumes: {{ up: {{}}, rows: {{}} }}\n"),
             )?;
