@@ -43,6 +43,7 @@ pub struct AppSpec<'a> {
     pub args: &'a [&'a str],
     /// The memory limit, in manifest syntax.
     pub memory: &'a str,
+    pub memory_request: &'a str,
     /// The image of the client container.
     pub client: &'a str,
     /// The downtime budget. If empty, the task uses the default migration policy.
@@ -62,6 +63,7 @@ pub const DEFAULT_APP: AppSpec<'static> = AppSpec {
     command: &[],
     args: &[],
     memory: "512Mi",
+    memory_request: "32Mi",
     client: "",
     budget: "100ms",
     volume: "",
@@ -160,7 +162,7 @@ fn manifest(app: AppSpec<'_>) -> Result<String> {
         "name": "main",
         "image": reference(image)?,
         "systemd": systemd,
-        "resources": { "requests": { "cpu": "50m", "memory": "32Mi" }, "limits": { "memory": memory, "pids": 1000 } },
+        "resources": { "requests": { "cpu": "50m", "memory": app.memory_request }, "limits": { "memory": memory, "pids": 1000 } },
     });
 
     for (key, words) in [("command", command), ("args", args)] {

@@ -209,6 +209,8 @@ fn dask_in_mid_computation() -> Result<()> {
         image: "dask",
         command,
         memory: "1Gi",
+        // Dask reads the request from its cgroup, and takes it for its limit.
+        memory_request: "1Gi",
         client: "dask",
         budget: "1s",
         ..DEFAULT_APP
@@ -216,7 +218,7 @@ fn dask_in_mid_computation() -> Result<()> {
 
     with_app(dask, |stage| {
         let ip = stage.ip()?;
-        let wait = "import distributed, sys\ndistributed.Client(sys.argv[1] + ':8786').wait_for_workers(2)\n";
+        let wait = "import distributed, sys\ndistributed.Client(sys.argv[1] + ':8786').wait_for_workers(2, 30)\n";
         stage.run_until_ok(&python(wait, ip))?;
 
         println!("{}", stage.migrate_under_load(&python(include_str!("served/futures.py"), ip))?);
