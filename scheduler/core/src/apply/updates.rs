@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dray_model::Workload;
 use dray_model::ids::WorkloadName;
 use dray_model::spec::{Template, WorkloadSpec};
-use dray_model::update::{OnFailure, RevisionOrigin, Rollout, TaskFailure};
+use dray_model::update::{OnFailure, RevisionOrigin, Rollout, TaskFailure, UpdateOrder};
 
 use super::admission::check_rollback;
 use super::daemons::reassign_slots_of;
@@ -143,7 +143,13 @@ fn roll_back(
     }
 
     state.put_template(&old.name, revision, pinned);
-    let spec = WorkloadSpec { template: template.clone(), ..old.spec.clone() };
+    let mut spec = WorkloadSpec { template: template.clone(), ..old.spec.clone() };
+    // The policies aren't rolled back, but a surge task would serve from empty volumes.
+    if template.has_volumes() && spec.update.order == UpdateOrder::StartFirst {
+        spec.update.order = UpdateOrder::StopFirst;
+        spec.max_unavailable = spec.max_unavailable.map(|count| count.max(1));
+    }
+
     let etag = state.applied().to_string();
     put_revision(state, old, Workload { spec, revision, etag, ..old.clone() }, origin);
 

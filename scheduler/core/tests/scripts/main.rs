@@ -55,6 +55,7 @@ macro_rules! scripts {
 
 scripts!(
     operating,
+    undo_to_volumes,
     overtaking,
     throttled_before_drain,
     quota_evasion,
