@@ -49,8 +49,8 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
         })
         .collect();
 
-    // A node may have been ineligible for a while, so it first gets the slot of a task that it
-    // still has.
+    // A node may have been ineligible for a while, so it first gets the slot of a task or
+    // volume that it still has.
     for node in &admitting {
         if !has_slot(&slots, node)
             && let Some(slot) = existing_slot(state, workload, &slots, &node.name)
@@ -82,16 +82,20 @@ fn is_eligible(template: &Template, node: &Node) -> bool {
 
 type DaemonSlots = BTreeMap<u32, NodeName>;
 
-/// The ordinal (slot) of the daemon workload's task on this node, unless that ordinal has been
-/// reassigned to another node.
+/// The ordinal (slot) of the daemon workload's task on this node, or else of its volumes there,
+/// unless that ordinal has been reassigned to another node.
 fn existing_slot(
     state: &State,
     workload: &Workload,
     slots: &DaemonSlots,
     node: &NodeName,
 ) -> Option<u32> {
-    let mut there = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
-    there.find(|task| !slots.contains_key(&task.id.slot)).map(|task| task.id.slot)
+    let tasks = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
+    let volumes = state.volumes().of_workload(&workload.name);
+    let volumes = volumes.filter(|volume| volume.node == *node && !volume.id.is_detached());
+
+    let mut ids = tasks.map(|task| &task.id).chain(volumes.map(|volume| &volume.id.task));
+    ids.find(|id| !slots.contains_key(&id.slot)).map(|id| id.slot)
 }
 
 /// The daemon workload's first unassigned task ordinal (slot) whose volumes, if any, are on this

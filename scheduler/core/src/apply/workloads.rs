@@ -179,7 +179,11 @@ fn create(
     let mut warnings = warnings(state, name, labels, None, spec);
     put_new(state, name, labels, spec);
 
-    if !spec.kind.is_job() && state.require_workload(name)?.service_ip.is_none() {
+    let created = state.require_workload(name)?;
+    if spec.kind == WorkloadKind::Daemon {
+        warnings.extend(daemon_volume_warnings(state, created));
+    }
+    if !spec.kind.is_job() && created.service_ip.is_none() {
         warnings.push(
             "the service IP range is exhausted, so the workload has no service IP; delete others, \
              and create it again"
@@ -515,6 +519,11 @@ fn existing_volume_warnings(
     old: Option<&WorkloadSpec>,
     new: &WorkloadSpec,
 ) -> Vec<String> {
+    // A new daemon has no slots yet; see `daemon_volume_warnings`.
+    if old.is_none() && new.kind == WorkloadKind::Daemon {
+        return Vec::new();
+    }
+
     let old_replicas = old.map_or(0, |old| old.replicas);
     let removed_slots = new.replicas..old_replicas;
     let added_slots = old_replicas..new.replicas;
@@ -545,6 +554,20 @@ fn existing_volume_warnings(
     }
 
     warnings
+}
+
+/// Says which existing volumes a new daemon reuses. Its slots depend on the nodes, and not on
+/// `replicas`.
+fn daemon_volume_warnings(state: &State, daemon: &Workload) -> impl Iterator<Item = String> {
+    let is_mounted = |volume: &Volume| {
+        daemon.daemon_slots.contains_key(&volume.id.task.slot)
+            && daemon.spec.template.volumes().any(|wanted| wanted.name == volume.id.name)
+    };
+    let reused = describe_volumes(state, &daemon.name, 0..u32::MAX, is_mounted);
+    let unused = describe_volumes(state, &daemon.name, 0..u32::MAX, |volume| !is_mounted(volume));
+
+    let reusing = reused.map(|reused| format!("reusing existing data in {reused}"));
+    reusing.into_iter().chain(unused.map(|unused| format!("keeping unused {unused}")))
 }
 
 /// Warns about volumes that are replicated although they don't ask for it, and about unreplicated

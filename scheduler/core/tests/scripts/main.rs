@@ -55,6 +55,7 @@ macro_rules! scripts {
 
 scripts!(
     operating,
+    daemon_volumes,
     undo_to_volumes,
     overtaking,
     throttled_before_drain,
