@@ -220,7 +220,7 @@ pub(crate) fn remove_growth_marker(image: &Path) -> Result<(), VolumeIoError> {
     remove_if_present(&growth_marker_of(image))
 }
 
-fn remove_if_present(path: &Path) -> Result<(), VolumeIoError> {
+pub(crate) fn remove_if_present(path: &Path) -> Result<(), VolumeIoError> {
     match fs::remove_file(path) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(failed("remove", path)(cause)),
         Ok(()) | Err(_) => Ok(()),

@@ -18,10 +18,11 @@ use thiserror::Error;
 
 use crate::blocks::{BLOCK_BYTES, BlockSet};
 use crate::error::{VolumeIoError, failed};
+use crate::image::remove_if_present;
 use crate::image_writer::ImageWriter;
 use crate::link::{FileStamp, LinkId, ReplicaLink};
 use crate::loop_device::LoopDevice;
-use crate::replica_files::{ReplicaFiles, exists, remove, rename, write_commit_record};
+use crate::replica_files::{ReplicaFiles, exists, rename, write_commit_record};
 use crate::source::{BlockSender, SendError};
 use crate::target::{ApplyError, BlockReceiver};
 use crate::undo::UndoLog;
@@ -303,7 +304,7 @@ impl LocalReplica {
         for replica in group {
             replica.finish_commit()?;
         }
-        Ok(remove(&record)?)
+        Ok(remove_if_present(&record)?)
     }
 
     /// Finishes receiving the snapshot, and returns the holes that are yet to be punched in it.

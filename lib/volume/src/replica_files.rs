@@ -12,7 +12,6 @@
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
-use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
@@ -21,7 +20,7 @@ use rustix::io::Errno;
 
 use crate::blocks::BlockSet;
 use crate::error::{VolumeIoError, failed};
-use crate::image::sync_parent;
+use crate::image::{remove_if_present, sync_parent};
 use crate::image_writer::ImageWriter;
 use crate::undo;
 
@@ -71,13 +70,13 @@ impl ReplicaFiles {
 
         if self.decision.is_symlink() {
             // Remove the symlink durably, so that it can't commit the next snapshot.
-            remove(&self.decision)?;
+            remove_if_present(&self.decision)?;
             sync_parent(&self.decision)?;
         }
 
         let has_snapshot = exists(&self.image)?;
         if has_snapshot {
-            remove(&self.arriving)?;
+            remove_if_present(&self.arriving)?;
         }
         Ok(has_snapshot)
     }
@@ -106,8 +105,8 @@ impl ReplicaFiles {
 
     /// Must be durable before the image changes again.
     fn remove_logs(&self) -> Result<(), VolumeIoError> {
-        remove(&self.holes)?;
-        remove(&self.undo)?;
+        remove_if_present(&self.holes)?;
+        remove_if_present(&self.undo)?;
         sync_parent(&self.undo)
     }
 
@@ -151,14 +150,6 @@ pub(crate) fn write_commit_record(record: &Path) -> Result<(), VolumeIoError> {
 
 pub(crate) fn exists(path: &Path) -> Result<bool, VolumeIoError> {
     path.try_exists().map_err(failed("stat", path))
-}
-
-/// Removes a file. Succeeds if it doesn't exist.
-pub(crate) fn remove(path: &Path) -> Result<(), VolumeIoError> {
-    match fs::remove_file(path) {
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result.map_err(failed("remove", path)),
-    }
 }
 
 /// Renames a file and syncs its directory, so that the rename is durable.
