@@ -413,15 +413,9 @@ fn groups_are_pre_restored_and_checkpoints_are_not() -> Result<()> {
 fn frozen_group_does_not_wait_for_a_fallback() -> Result<()> {
     /// Only the freeze finds a large unread datagram.
     const SCRIPT: &str = "pair = socket.socketpair(type=socket.SOCK_DGRAM); pair[0].send(bytes(99999)); pause('ready')\n";
-    let manifest = script_manifest(SCRIPT).replace("type: service", "replicas: 2");
 
     with_cluster("pre-group", TWO_NODES, |cluster| {
-        cluster.import("python")?;
-        cluster.ctl(&["cordon", "node-2"])?;
-        cluster.apply(&manifest)?;
-        wait_for_step(cluster, "ready")?;
-        cluster.wait_for_output(&["logs", "subject-1"], "ready")?;
-        cluster.ctl(&["uncordon", "node-2"])?;
+        start_pair(cluster, SCRIPT, "node-2")?;
 
         let migrate = ["migrate", TASK, "subject-1", "--group", "--wait", "--engine=auto"];
         let refusal = cluster.ctl_refused(&migrate, b"")?;
@@ -434,15 +428,9 @@ fn frozen_group_does_not_wait_for_a_fallback() -> Result<()> {
 fn converged_group_member_does_not_start_over() -> Result<()> {
     /// The copy on the target can't follow a change to the path of a file that it has mapped.
     const SCRIPT: &str = "pause('ready'); os.chmod('/usr', 0o751)\n";
-    let manifest = script_manifest(SCRIPT).replace("type: service", "replicas: 2");
 
     with_cluster("pre-converged", THREE_NODES, |cluster| {
-        cluster.import("python")?;
-        cluster.ctl(&["cordon", "node-3"])?;
-        cluster.apply(&manifest)?;
-        wait_for_step(cluster, "ready")?;
-        cluster.wait_for_output(&["logs", "subject-1"], "ready")?;
-        cluster.ctl(&["uncordon", "node-3"])?;
+        start_pair(cluster, SCRIPT, "node-3")?;
 
         // One member converges while the other is held back, and then needs CRIU.
         let slow_node = cluster.task("subject-1")?.node;
@@ -527,6 +515,16 @@ fn migrate_and_verify(cluster: &Cluster, count: usize) -> Result<()> {
         cluster.ctl(&arguments).with_context(|| format!("migration {number}"))?;
     }
     Ok(())
+}
+
+/// Runs `script` in two tasks up to its step `ready`, and keeps both off `free_node`.
+fn start_pair(cluster: &Cluster, script: &str, free_node: &str) -> Result<()> {
+    cluster.import("python")?;
+    cluster.ctl(&["cordon", free_node])?;
+    cluster.apply(&script_manifest(script).replace("type: service", "replicas: 2"))?;
+    wait_for_step(cluster, "ready")?;
+    cluster.wait_for_output(&["logs", "subject-1"], "ready")?;
+    cluster.ctl(&["uncordon", free_node]).map(drop)
 }
 
 fn other_node(cluster: &Cluster, home: &str) -> Result<String> {

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
 use dray_e2e::manifest::shell;
+use dray_e2e::view::VolumeReplica;
 use dray_e2e::wait;
 
 use crate::TWO_NODES;
@@ -70,6 +71,13 @@ fn scale(cluster: &Cluster, replicas: &str) -> Result<()> {
     })
 }
 
+/// Waits until the first volume's replica has a snapshot.
+fn wait_for_replica(cluster: &Cluster) -> Result<VolumeReplica> {
+    wait::until("a replica", WAIT_TIMEOUT, || {
+        Ok(cluster.volumes()?.remove(0).copy.filter(|copy| copy.at.is_some()))
+    })
+}
+
 fn image_of(cluster: &Cluster, node: &str, directory: &str) -> Result<PathBuf> {
     Ok(cluster.data_dir(node)?.join("volumes").join(directory).join("image"))
 }
@@ -120,9 +128,7 @@ fn volume_that_fails_to_mount_does_not_replace_its_replica() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&counter("replicas: 2, replicationInterval: 5s, maxLag: 10s"))?;
         let home = cluster.wait_running("db-0")?.node;
-        let replica = wait::until("a replica", WAIT_TIMEOUT, || {
-            Ok(cluster.volumes()?.remove(0).copy.filter(|copy| copy.at.is_some()))
-        })?;
+        let replica = wait_for_replica(cluster)?;
 
         // Damage a copy of the first volume's image, which the mounted file system can't overwrite.
         let image = image_of(cluster, &home, &cluster.volumes()?[0].directory)?;
@@ -284,11 +290,7 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
         )?;
 
         let home = cluster.wait_running("db-0")?.node;
-        let replica = || {
-            wait::until("a replica", WAIT_TIMEOUT, || {
-                Ok(cluster.volumes()?.remove(0).copy.filter(|copy| copy.at.is_some()))
-            })
-        };
+        let replica = || wait_for_replica(cluster);
 
         // When a task stops, its last write reaches the replica.
         replica()?;
