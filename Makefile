@@ -39,7 +39,7 @@ TRACES ?= ../shared/traces
 RELEASED_PROTOS := tests/formats/protos
 
 # The commit from whose binaries `make test-upgrade` starts: the last release, or its candidate.
-UPGRADE_FROM ?= ce67affe6aa708a969800ef8d35b8f98811d851c
+UPGRADE_FROM ?= 8a793d4b19efef5b511304828a5b05628e1db6ce
 
 # What the end-to-end tests start. Every build names the whole workspace, because cargo would select other features of the
 # dependencies for single packages, and compile them again.
