@@ -21,7 +21,7 @@ use super::process::Process;
 /// for its peers.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long to wait for schedulers to start and accept requests. Generous for a busy machine: an
+/// How long to wait for a daemon to start and accept requests. Generous for a busy machine: an
 /// election normally takes about a second.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -173,17 +173,27 @@ async fn add_scheduler(socket: &Path, new: Member) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a scheduler accepts connections on its socket. Fails if it exits.
-pub(crate) async fn wait_until_listening(layout: &Layout, scheduler: Member) -> Result<()> {
+/// Waits until a scheduler or node agent accepts connections. Fails if it exits.
+pub(crate) async fn wait_until_listening(layout: &Layout, member: Member) -> Result<()> {
     let deadline = Instant::now() + START_TIMEOUT;
-    while let Err(error) = connect(&layout.socket(scheduler)).await {
-        fail_if_exited(layout, scheduler)?;
+    while !is_listening(layout, member).await {
+        fail_if_exited(layout, member)?;
         if Instant::now() > deadline {
-            return Err(error.context(format!("timed out waiting for {scheduler} to start")));
+            bail!("timed out waiting for {member} to start; see {}", layout.log(member).display());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+async fn is_listening(layout: &Layout, member: Member) -> bool {
+    match member.role {
+        Role::Scheduler => connect(&layout.socket(member)).await.is_ok(),
+        Role::Node => Process::of(layout, member)
+            .is_some_and(|agent| agent.is_listening(member.listen().port())),
+        // Nothing calls hollow nodes.
+        Role::Client => true,
+    }
 }
 
 fn fail_if_exited(layout: &Layout, member: Member) -> Result<()> {

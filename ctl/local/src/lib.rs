@@ -157,20 +157,17 @@ impl Cluster {
         Ok(states)
     }
 
-    /// Starts one scheduler or node agent of the local cluster. A scheduler accepts connections
-    /// when this returns.
+    /// Starts one scheduler or node agent of the local cluster. It accepts connections when this
+    /// returns.
     ///
     /// # Errors
-    /// Fails if the member has no daemon, is already running, or can't be started, or if a
-    /// scheduler exits or doesn't listen in time.
+    /// Fails if the member has no daemon, is already running, or can't be started, or if it exits
+    /// or doesn't listen in time.
     pub async fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
         ensure!(member.has_process(), "{member} runs neither a scheduler nor a node agent");
         let started = up::start_member(self.layout(), member, binaries)?;
         ensure!(started.is_some(), "{member} is already running");
-        if member.role == Role::Scheduler {
-            health::wait_until_listening(self.layout(), member).await?;
-        }
-        Ok(())
+        health::wait_until_listening(self.layout(), member).await
     }
 
     /// Simulates the reboot of a node: its tasks end, and its agent starts with only its data

@@ -581,8 +581,7 @@ impl Cluster {
             if text.starts_with('[') { [&old, "\n", text] } else { [text, "\n", &old] }.concat();
         std::fs::write(&path, new).with_context(|| path.display().to_string())?;
         self.kill(node)?;
-        self.ctl(&["local", "start", node])?;
-        wait::until_ok(&format!("{node} to restart"), DEFAULT_TIMEOUT, || self.pid(node).map(drop))
+        self.ctl(&["local", "start", node]).map(drop)
     }
 
     /// Returns the PID of a running scheduler or node agent.

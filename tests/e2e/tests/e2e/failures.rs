@@ -93,11 +93,8 @@ fn cloned_disk_is_refused_and_deleted_replica_is_replaced() -> Result<()> {
 
         cluster.kill(&other)?;
         std::fs::write(disk.join("hardware-ids"), r#"["original"]"#)?;
-        cluster.ctl(&["local", "start", &other])?;
-        let advice = wait::until("a refusal", WAIT_TIMEOUT, || {
-            Ok(named_command(&cluster.log(&other)?).ok())
-        })?;
-        cluster.sh(&other, &advice)?;
+        let refusal = cluster.ctl_refused(&["local", "start", &other], b"")?;
+        cluster.sh(&other, &named_command(&refusal)?)?;
         wait::until_ok("the agent to start", WAIT_TIMEOUT, || cluster.up())?;
 
         // The replica of an unused volume gets no further snapshot.
