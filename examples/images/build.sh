@@ -41,6 +41,14 @@ unpack_packages() {
     done
 }
 
+# Copies file $2 of the packages to layer $1. Refuses a path that leads to a file of the host, which may run another release.
+install_file() {
+    local layer=$1 file=$2 source
+    source=$(realpath "$file")
+    [[ $source == "$packages"/* ]] || { echo "$file is not in the image's packages: add its package to the recipe" >&2; exit 1; }
+    install -D -m 755 "$source" "$layer/${file#"$packages/"}"
+}
+
 # Copies the shared libraries that binary or library $2 loads into layer $1. A recipe can set `own_libraries` to an
 # additional library directory.
 install_libraries() {
@@ -48,10 +56,10 @@ install_libraries() {
     linker=$(find "$packages/usr/lib" -name 'ld-linux*.so.*' -type f | head -n 1)
     libraries=$(dirname "$linker")
     "$linker" --library-path "$libraries${own_libraries:+:$packages/$own_libraries}" --list "$packages/$file" >"$work/libraries"
-    for library in $(awk '{ for (i = 1; i <= NF; i++) if ($i ~ /^\// && $i ~ /\.so/) print $i }' "$work/libraries"); do
+    # Each line ends with the file that was found and its address. A path before `=>` is only the name that was asked for.
+    for library in $(awk 'NF > 1 && $(NF - 1) ~ /^\// { print $(NF - 1) }' "$work/libraries"); do
         library=$(realpath --no-symlinks "$library")
-        [[ -e $layer/${library#"$packages/"} ]] ||
-            install -D -m 755 "$(realpath "$library")" "$layer/${library#"$packages/"}"
+        [[ -e $layer/${library#"$packages/"} ]] || install_file "$layer" "$library"
     done
     # Binaries refer to their dynamic linker by an absolute path in /lib64 or /lib.
     mkdir -p "$layer/usr/lib64"
@@ -63,7 +71,7 @@ install_programs() {
     local layer=$1 program
     shift
     for program in "$@"; do
-        install -D -m 755 "$(realpath "$packages/$program")" "$layer/$program"
+        install_file "$layer" "$packages/$program"
         install_libraries "$layer" "$program"
     done
 }
@@ -227,7 +235,7 @@ umask 022
 mkdir -p "$out"
 work=$(mktemp -d "$out/build.XXXXXX")
 trap 'rm -rf "$work"' EXIT
-packages=$work/packages
+packages=$(realpath "$work")/packages
 wanted=() missing=()
 for image in "${images[@]:-${example_images[@]}}"; do
     if is_made "$image"; then
