@@ -211,9 +211,10 @@ fn injection_bypasses_seccomp() {
 
 #[test]
 fn injects_across_namespaces() {
-    let starter =
-        ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"];
-    let mut program = TestProcess::start_under(&starter, "wait");
+    // The program's path is made relative, because the new user can't search a private home.
+    let script = r#"cd "${0%/*}" && exec unshare --user --map-root-user --pid --fork \
+        --mount-proc --kill-child "./${0##*/}" "$@""#;
+    let mut program = TestProcess::start_under(&["sh", "-c", script], "wait");
     let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", program.pid()))
         .expect("children");
     assert_eq!(injected_pid(children.trim().parse().expect("a pid")), 1);
