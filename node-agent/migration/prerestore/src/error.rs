@@ -103,7 +103,7 @@ pub enum Unsupported {
     Mapping { address: u64, flags: u64 },
     #[error("mlockall(2), or a process without a vDSO")]
     AddressSpace,
-    #[error("semaphores, message queues, or System V memory that is large or partly mapped")]
+    #[error("semaphores, message queues, or System V memory that is large or not wholly mapped")]
     Ipc,
 
     #[error("the file {0:?}")]

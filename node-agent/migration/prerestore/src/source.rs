@@ -20,7 +20,7 @@ use self::follower::{ContainerScan, Follower};
 pub use self::stop::StoppedThreads;
 use crate::ContainerNumber;
 use crate::container::SourceSpec;
-use crate::error::{Result, Unsupported};
+use crate::error::{Result, Unsupported, require};
 use crate::state::TaskState;
 use crate::timers::Clocks;
 use crate::update::Update;
@@ -132,8 +132,8 @@ impl Source {
         FrozenScan(scans): &FrozenScan,
         threads: &[StoppedThreads],
     ) -> Result<TaskState> {
-        let main = scans.first().ok_or(Unsupported::Unsettled)?;
-        let mut describer = Describer::new(&main.container, self.replaces_vdso)?;
+        require(!scans.is_empty(), Unsupported::Unsettled)?;
+        let describer = Describer::new(self.replaces_vdso);
 
         let mut states = BTreeMap::new();
         for ((&number, follower), (scan, threads)) in
@@ -141,7 +141,6 @@ impl Source {
         {
             states.insert(number, describer.read(follower, scan, threads)?);
         }
-        describer.finish()?;
         Ok(TaskState(states))
     }
 

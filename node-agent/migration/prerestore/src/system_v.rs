@@ -30,11 +30,11 @@ pub(crate) struct Segment {
     bytes: ByteBuf,
 }
 
-/// The segments of a task that none of its containers has claimed yet: lines of
+/// The segments of one container, since each has its own IPC namespace: lines of
 /// `/proc/sysvipc/shm`, by ID.
-pub(crate) struct UnclaimedSegments(BTreeMap<i32, String>);
+pub(crate) struct SegmentTable(BTreeMap<i32, String>);
 
-impl UnclaimedSegments {
+impl SegmentTable {
     /// Lists the shared memory segments in the IPC namespace of `init`. Fails if the namespace has
     /// semaphores or message queues.
     pub(crate) fn read(init: &Process) -> Result<Self> {
@@ -68,26 +68,22 @@ impl UnclaimedSegments {
         Ok(Self(lines))
     }
 
-    /// Takes the segments of a container. `mappings` are the late mappings of all its processes.
-    pub(crate) fn take_attached(
-        &mut self,
+    /// Reads all the segments. `mappings` are the late mappings of the container's processes. Fails
+    /// unless they attach exactly these segments.
+    pub(crate) fn read_segments(
+        &self,
         mappings: &[(i32, &Mapping)],
         spec: &SourceSpec,
     ) -> Result<Vec<Segment>> {
-        let mut ids = BTreeSet::new();
+        let mut attached = BTreeSet::new();
         for (_, mapping) in mappings {
             if let Backing::SystemV { id } = mapping.backing {
-                ids.insert(id);
+                attached.insert(id);
             }
         }
+        require(attached.iter().eq(self.0.keys()), Unsupported::Ipc)?;
 
-        ids.iter()
-            .map(|id| Segment::read(&self.0.remove(id).ok_or(Unsupported::Ipc)?, mappings, spec))
-            .collect()
-    }
-
-    pub(crate) fn ensure_empty(&self) -> Result<()> {
-        require(self.0.is_empty(), Unsupported::Ipc)
+        self.0.values().map(|line| Segment::read(line, mappings, spec)).collect()
     }
 }
 

@@ -208,6 +208,40 @@ fn sidecars_keep_their_connections_and_locks() -> Result<()> {
 }
 
 #[test]
+fn sidecar_keeps_its_own_system_v_segments() -> Result<()> {
+    const SCRIPT: &str = include_str!("pre_restore/segment.py");
+    const PYTHON: [&str; 3] = ["/usr/bin/python3", "-c", SCRIPT];
+
+    let command = [&PYTHON[..], &["1", "attached", "stay"]].concat();
+    let sidecar = serde_json::json!({ "name": "side", "image": "python:3.11", "command": command });
+    let manifest =
+        script_manifest("pause('started')\n").replace("}] }", &format!("}}, {sidecar}] }}"));
+
+    with_handover("pre-segments", TWO_NODES, |cluster| {
+        let segment = |arguments: &[&str]| {
+            cluster.ctl(&[&["exec", "-c", "side", TASK, "--"], &PYTHON[..], arguments].concat())
+        };
+        cluster.import("python")?;
+        cluster.apply(&manifest)?;
+        wait_for_step(cluster, "started")?;
+        wait::until_ok("the segment", Duration::from_secs(60), || segment(&["1"]).map(drop))?;
+
+        let home = cluster.task(TASK)?.node;
+        let name = cluster.migrate_with(TASK, &cluster.other_node(&home)?, &PRE_RESTORE)?;
+        expect_phase(&cluster.wait_for_migration(&name)?, "cleaned")?;
+
+        // Only CRIU carries a segment that no process has attached.
+        segment(&["2", "unattached"])?;
+        expect_criu(cluster, &cluster.migrate_with(TASK, &home, &AUTO)?, "System V")?;
+        assert_eq!(segment(&["1"])?.trim(), "attached");
+        assert_eq!(segment(&["2"])?.trim(), "unattached");
+
+        // The final audit expects one container per task.
+        cluster.ctl(&["delete", "workload", "subject"]).map(drop)
+    })
+}
+
+#[test]
 fn overwritten_mapping_is_refused() -> Result<()> {
     const SCRIPT: &str = include_str!("pre_restore/overwritten.py");
 

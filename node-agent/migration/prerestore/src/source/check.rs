@@ -34,7 +34,7 @@ pub(super) fn check_supported(container: &Container, spec: &Arc<SourceSpec>) -> 
     // freeze: they are short-lived, and in a running container each child that is newer than the
     // list of processes would look like one.
     process_groups(container, &[])?;
-    system_v::UnclaimedSegments::read(container.init()?)?;
+    system_v::SegmentTable::read(container.init()?)?;
     Namespaces::read(container.init()?, &spec.container.mounts)?;
 
     check_files(container, spec, &resolver)

@@ -31,26 +31,21 @@ use crate::vdso::{self, Proxy, vdso_image};
 use crate::x86_64::Registers;
 use crate::{Id, files, system_v};
 
-/// Reads the frozen containers of a task, which share their network and their IPC objects.
+/// Reads the frozen containers of a task, which share their network.
 pub(super) struct Describer {
     loopback: files::Loopback,
-    segments: system_v::UnclaimedSegments,
     replaces_vdso: bool,
 }
 
 impl Describer {
-    pub(super) fn new(main: &Container, replaces_vdso: bool) -> Result<Self> {
-        Ok(Self {
-            loopback: files::Loopback::new(),
-            segments: system_v::UnclaimedSegments::read(main.init()?)?,
-            replaces_vdso,
-        })
+    pub(super) fn new(replaces_vdso: bool) -> Self {
+        Self { loopback: files::Loopback::new(), replaces_vdso }
     }
 
     /// Reads the state of one frozen container. Fails if its processes or threads have changed
     /// since they were stopped.
     pub(super) fn read(
-        &mut self,
+        &self,
         follower: &Follower,
         scan: &ContainerScan,
         threads: &StoppedThreads,
@@ -64,8 +59,8 @@ impl Describer {
         let processes = self.read_processes(follower, scan, threads)?;
         let zombies = zombies(container, follower.namespace)?;
 
-        // *Late* mappings are those that can be restored only during the freeze. They show which of
-        // the task's System V segments this container has attached.
+        // *Late* mappings are those that can be restored only during the freeze. They include the
+        // attachments of System V segments.
         let mut late_mappings = Vec::new();
         for (id, listing) in listings {
             late_mappings.extend(listing.late.iter().map(|mapping| (container.0[id].pid, mapping)));
@@ -76,7 +71,7 @@ impl Describer {
             clocks: Clocks::of(init.pid)?,
             anonymous_bytes: anonymous_bytes_if_multiprocess(container, spec)?,
             namespaces: Namespaces::read(init, &spec.container.mounts)?,
-            segments: self.segments.take_attached(&late_mappings, spec)?,
+            segments: system_v::SegmentTable::read(init)?.read_segments(&late_mappings, spec)?,
             groups: process_groups(container, &zombies)?,
             zombies: zombies
                 .iter()
@@ -96,10 +91,6 @@ impl Describer {
         // would then be garbage.
         ensure_still_alive(container)?;
         Ok(state)
-    }
-
-    pub(super) fn finish(self) -> Result<()> {
-        self.segments.ensure_empty()
     }
 
     /// Reads the state of each process and its threads, in parallel. Each part is charged to the
