@@ -188,11 +188,9 @@ fn sidecars_keep_their_connections_and_locks() -> Result<()> {
     const MAIN: &str = include_str!("pre_restore/locking_main.py");
     const SIDECAR: &str = include_str!("pre_restore/sending_sidecar.py");
 
-    let sidecar = serde_json::json!({ "name": "side", "image": "python:3.11", "command": ["/usr/bin/python3", "-c", SIDECAR] });
-
     with_handover("pre-sidecar", TWO_NODES, |cluster| {
         cluster.import("python")?;
-        cluster.apply(&script_manifest(MAIN).replace("}] }", &format!("}}, {sidecar}] }}")))?;
+        cluster.apply(&manifest_with_sidecar(MAIN, &["/usr/bin/python3", "-c", SIDECAR]))?;
         migrate_and_verify(cluster, 2)?;
 
         let home = cluster.task(TASK)?.node;
@@ -213,9 +211,7 @@ fn sidecar_keeps_its_own_system_v_segments() -> Result<()> {
     const PYTHON: [&str; 3] = ["/usr/bin/python3", "-c", SCRIPT];
 
     let command = [&PYTHON[..], &["1", "attached", "stay"]].concat();
-    let sidecar = serde_json::json!({ "name": "side", "image": "python:3.11", "command": command });
-    let manifest =
-        script_manifest("pause('started')\n").replace("}] }", &format!("}}, {sidecar}] }}"));
+    let manifest = manifest_with_sidecar("pause('started')\n", &command);
 
     with_handover("pre-segments", TWO_NODES, |cluster| {
         let segment = |arguments: &[&str]| {
@@ -540,6 +536,12 @@ fn killed_agents_leave_the_task_intact() -> Result<()> {
         }
         scene.finish()
     })
+}
+
+/// Returns a manifest that runs `script`, and `command` in a second container named `side`.
+fn manifest_with_sidecar(script: &str, command: &[&str]) -> String {
+    let sidecar = serde_json::json!({ "name": "side", "image": "python:3.11", "command": command });
+    script_manifest(script).replace("}] }", &format!("}}, {sidecar}] }}"))
 }
 
 fn migrate_and_verify(cluster: &Cluster, count: usize) -> Result<()> {
