@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::ffi::OsString;
 use std::fs;
+use std::os::fd::AsFd;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio, id};
@@ -19,12 +20,17 @@ use std::time::Duration;
 
 use dray_migration::criu::session::{CriuEvent, CriuSessionError, HookRefusal};
 use dray_migration::dump::DumpError;
+use dray_migration::inject::inject_syscalls;
+use dray_migration::verify::{self, EarlyInspection, VerifyError};
 use dray_migration::{
     DumpSpec, ExcludedMemory, Freezer, HeldDump, PostDumpAction, PreparedDump, Ranges, Span,
     preflight,
 };
-use fixture::{Container, children, criu, freezers, kill_by_pid, locking, wait_for, workload};
-use nix::fcntl::{FcntlArg, fcntl};
+use fixture::{
+    Container, TEST_TIMEOUT, children, criu, freezers, kill_by_pid, locking, wait_for, workload,
+};
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::pty::openpty;
 
 /// Not a test: the entry point when this binary runs as the container's workload, or as a mock
 /// agent that gets killed.
@@ -304,7 +310,7 @@ fn freezer_freezes_thaws_and_kills() {
         fs::write(cgroup.join("cgroup.procs"), counter.id().to_string()).unwrap();
         let used = || output.metadata().unwrap().len();
         for _ in 0..20 {
-            freezer.freeze(fixture::TEST_TIMEOUT).unwrap();
+            freezer.freeze(TEST_TIMEOUT).unwrap();
             let before = used();
             thread::sleep(Duration::from_millis(1));
             assert!(freezer.is_frozen().unwrap() && before == used(), "{}", top.display());
@@ -312,7 +318,7 @@ fn freezer_freezes_thaws_and_kills() {
             wait_for("the counter to run", || used() != before);
         }
 
-        freezer.freeze(fixture::TEST_TIMEOUT).unwrap();
+        freezer.freeze(TEST_TIMEOUT).unwrap();
         freezer.kill_all().unwrap();
         assert_eq!(counter.wait().unwrap().signal(), Some(9));
         assert!(freezer.pids().unwrap().is_empty());
@@ -320,7 +326,7 @@ fn freezer_freezes_thaws_and_kills() {
 
         assert!(
             freezer
-                .freeze(fixture::TEST_TIMEOUT)
+                .freeze(TEST_TIMEOUT)
                 .unwrap_err()
                 .to_string()
                 .contains(cgroup.to_str().unwrap())
@@ -463,4 +469,26 @@ fn dump_failure_before_memory_exclusion_cleans_up() {
 fn is_criu(pid: u32) -> bool {
     let title = fs::read_to_string(format!("/proc/{pid}/cmdline"));
     title.is_ok_and(|title| title.contains("dump --rpc") || title.contains("restore --rpc"))
+}
+
+/// CRIU makes a terminal nonblocking while it reads the queued data. The test does so in its place,
+/// as soon as CRIU could.
+#[test]
+fn terminal_flags_are_recorded_before_the_dump_changes_them() {
+    let container = Container::start(1);
+    let terminal = openpty(None, None).expect("a terminal");
+    inject_syscalls(container.init, |session| session.install_fd(terminal.slave.as_fd()))
+        .expect("give the container the terminal");
+    let spec = container.dump_spec();
+    spec.freezer.freeze(TEST_TIMEOUT).expect("freeze");
+
+    let snapshot = EarlyInspection::start(&spec).finish(&spec).expect("inspect");
+    fcntl(&terminal.slave, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).expect("make it nonblocking");
+    snapshot.finish(&spec.images).expect("write the snapshot");
+
+    let shares_files = false;
+    let compare = || verify::compare(spec.init, &spec.freezer, &spec.images, shares_files);
+    assert_matches!(compare(), Err(VerifyError::Changed(what)) if what.contains("would be 04002"));
+    fcntl(&terminal.slave, FcntlArg::F_SETFL(OFlag::empty())).expect("make it blocking");
+    compare().expect("an unchanged container");
 }

@@ -80,7 +80,7 @@ impl Inspection {
     }
 
     /// Records the container's threads, and the other state that CRIU's dump disturbs by adding
-    /// file descriptors and changing socket options.
+    /// file descriptors and changing socket options and the flags of terminals.
     /// Returns each process's descriptor numbers, for [`Self::record_processes`].
     pub(super) fn record_threads(&mut self, container: &Container) -> io::Result<ProcessFds> {
         let processes = &container.processes;
@@ -102,6 +102,7 @@ impl Inspection {
                 fds.len(),
             );
             options::record_changed_by_dump(process, &fds, into)?;
+            descriptors::record_terminal_flags(process, &dir, &fds, into)?;
             Ok((process, fds))
         })
     }

@@ -64,7 +64,11 @@ pub(super) fn record(
         let (property, value) = file.position(process, fd)?;
         into.record(Row::Descriptors, subject, property, value);
         file.record_inodes(container, subject, into);
-        let flags = record_fdinfo(subject, &info, compared_flags(&link), into);
+        let flags = open_flags(&info);
+        if !is_pseudoterminal(&link) {
+            record_flags(subject, flags, into);
+        }
+        record_fdinfo(subject, &info, into);
         if eventfd::is_semaphore(process.pid, fd, &info)? {
             into.record(Row::Events, subject, Property::Kernel(eventfd::SEMAPHORE_FIELD), 1);
         }
@@ -78,6 +82,27 @@ pub(super) fn record(
     Ok(objects)
 }
 
+/// Records the flags of the pseudoterminals among `fds`, which [`record`] leaves out. CRIU's dump
+/// makes them nonblocking while it reads their queued data.
+pub(super) fn record_terminal_flags(
+    process: Process,
+    dir: &ProcDir,
+    fds: &[i32],
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let links = dir.subdir("fd")?;
+    for &fd in fds {
+        if is_pseudoterminal(&links.link(&fd.to_string())?) {
+            // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless
+            // of the descriptor's actual flag.
+            let flags = open_flags(&dir.read(&format!("fdinfo/{fd}"))?) & !libc::O_CLOEXEC;
+            record_flags(FactSubject::Descriptor(process.id, fd), flags, into);
+        }
+    }
+
+    Ok(())
+}
+
 /// Records what a descriptor refers to, given the target of its symlink in `/proc/PID/fd`.
 fn record_object(subject: FactSubject, dir: &ProcDir, link: &str, into: &mut Snapshot) {
     // A link such as `socket:[123]` has an inode number, which a migration changes.
@@ -87,15 +112,18 @@ fn record_object(subject: FactSubject, dir: &ProcDir, link: &str, into: &mut Sna
     into.record(Row::Descriptors, subject, Property::Object, object);
 }
 
-/// Returns the open(2) flags that a migration must preserve for a descriptor with this symlink.
-fn compared_flags(link: &str) -> i32 {
-    // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of the
-    // descriptor's actual flag.
-    if link.starts_with("/dev/pts/") {
-        PERSISTENT_FLAGS & !libc::O_CLOEXEC
-    } else {
-        PERSISTENT_FLAGS
-    }
+fn is_pseudoterminal(link: &str) -> bool {
+    link.starts_with("/dev/pts/")
+}
+
+/// Returns the open(2) flags in a descriptor's fdinfo that a migration must preserve.
+fn open_flags(info: &str) -> i32 {
+    let flags = info.lines().find_map(|line| line.strip_prefix("flags:")).unwrap_or_default();
+    i32::from_str_radix(flags.trim(), 8).unwrap_or(0) & PERSISTENT_FLAGS
+}
+
+fn record_flags(subject: FactSubject, flags: i32, into: &mut Snapshot) {
+    into.record(Row::Descriptors, subject, Property::Flags, format_args!("0{flags:o}"));
 }
 
 /// What `/proc` shows of a descriptor.
@@ -142,23 +170,12 @@ fn namespace(dir: &ProcDir, link: &str) -> Option<String> {
     Some(format!("{} {kind} namespace", if is_own { "its own" } else { "another" }))
 }
 
-/// Records the values in a file descriptor's fdinfo. Returns those of the descriptor's open(2)
-/// flags that are in `compared_flags`.
-fn record_fdinfo(
-    subject: FactSubject,
-    info: &str,
-    compared_flags: i32,
-    into: &mut Snapshot,
-) -> i32 {
-    let mut flags = 0;
+/// Records the locks in a file descriptor's fdinfo, and the values that depend on its type.
+fn record_fdinfo(subject: FactSubject, info: &str, into: &mut Snapshot) {
     for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
         let field = Property::Kernel(name);
         let value = value.trim();
         match name {
-            "flags" => {
-                flags = i32::from_str_radix(value, 8).unwrap_or(0) & compared_flags;
-                into.record(Row::Descriptors, subject, Property::Flags, format_args!("0{flags:o}"));
-            }
             "lock" => {
                 if let Some(held) = LockEntry::parse(value) {
                     into.record(
@@ -180,8 +197,6 @@ fn record_fdinfo(
             _ => {}
         }
     }
-
-    flags
 }
 
 /// Records an epoll watch from a line like `9 events: 19 data: 74253d25 pos:0 ino:61af sdev:7`. The
