@@ -223,10 +223,7 @@ pub(crate) async fn print_diff(
 
     for result in &changes {
         match result {
-            Applied::Workload(response) => {
-                show_diff(response, out)?;
-                print_update(&client, response, out).await?;
-            }
+            Applied::Workload(response) => print_workload_diff(&client, response, out).await?,
             Applied::Secret(response) => Stored::from(response.clone()).report(dry_run, out)?,
             Applied::Config(response) => Stored::from(response.clone()).report(dry_run, out)?,
             Applied::Object(result) => report_object(result, dry_run, out)?,
@@ -236,18 +233,26 @@ pub(crate) async fn print_diff(
     Ok(!changes.is_empty())
 }
 
-/// Prints what a dry run's update of a workload would do. The diff of the specs doesn't show a
-/// restart, and is empty if only labels or the values of secrets and configs change.
-async fn print_update(
+/// Prints how a dry run's workload differs from the current one, and what an update would do. The
+/// diff of the specs doesn't show a restart, and is empty if only labels or the values of secrets
+/// and configs change.
+async fn print_workload_diff(
     client: &Client,
     response: &PutWorkloadResponse,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
+    let Some(new) = &response.workload else { return Ok(()) };
+
+    // The response has no previous spec if a Compose project deletes the workload and creates it
+    // again, as it does to move a volume.
+    let current = client.find::<Workload>(new.name()).await?;
+    let current_spec = current.as_ref().and_then(|current| current.spec.clone());
+    diff::print(out, &diff::specs(new.name(), current_spec, new.spec.clone())?)?;
+
     if response.change() == Change::Updated
-        && let Some(new) = &response.workload
-        && let Some(current) = client.find::<Workload>(new.name()).await?
+        && let Some(current) = &current
     {
-        out.line(describe_update(&current, new))?;
+        out.line(describe_update(current, new))?;
     }
 
     Ok(())

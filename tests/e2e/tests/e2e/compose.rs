@@ -85,6 +85,7 @@ fn projects_deploy_and_connect() -> Result<()> {
         }
         check_failed_dependency(cluster)?;
         check_isolation(cluster)?;
+        check_diff_of_joined_services(cluster)?;
 
         // The README's example.
         std::fs::write(scratch.path().join("port"), "PORT=28121")?;
@@ -221,6 +222,26 @@ fn check_isolation(cluster: &Cluster) -> Result<()> {
         ensure!(stderr.contains("orphaned workload/web.left") == warns, "{flags}: {stderr}");
     }
 
+    Ok(())
+}
+
+/// Checks that `diff` compares with the running workload, although joining two services in one task
+/// would delete it first.
+fn check_diff_of_joined_services(cluster: &Cluster) -> Result<()> {
+    let project = |shared: &str| {
+        format!(
+            "name: joined
+services:
+  db: {{image: 'app:1', volumes: ['rows:/rows', {shared}]}}
+  web: {{image: 'app:1', volumes: ['files:/files']}}
+volumes: {{rows: , files: }}"
+        )
+    };
+    cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], project("").as_bytes())?;
+
+    let output = cluster.ctl_output(&["diff", "-f", "-"], project("'files:/files'").as_bytes())?;
+    let diff = String::from_utf8_lossy(&output.stdout);
+    ensure!(diff.contains("\n+  - name: ") && !diff.contains("@@ -0,0"), "{output:?}");
     Ok(())
 }
 
