@@ -32,6 +32,11 @@ pub(crate) fn ensure_netns(pin: &Path) -> Result<NetNs> {
 
     ensure_netns_dir()?;
     let namespace = NetNs::create()?;
+    // A new namespace inherits this setting from the host, where Docker or podman may have enabled
+    // it. A simulated machine must not be a router just because its host is one.
+    namespace
+        .run(|| fs::write("/proc/sys/net/ipv4/ip_forward", "0"))?
+        .context("failed to disable IP forwarding")?;
     bind_namespace(&namespace, pin)?;
 
     Ok(namespace)
