@@ -50,6 +50,7 @@ impl<'a> FaultInjection<'a> {
         source: &'a str,
         target: &'a str,
     ) -> Result<FaultInjection<'a>> {
+        wait_for_free_disks(cluster)?;
         if matches!(step.fault, SoakFault::FullDisk) {
             wait_for_preallocation(cluster, target)?;
         }
@@ -220,6 +221,16 @@ fn kill_all(pids: &[i32]) -> Result<bool> {
         process::kill_and_wait(*pid)?;
     }
     Ok(!pids.is_empty())
+}
+
+/// A node whose disk an earlier step has filled refuses tasks until its agent has measured the disk
+/// again.
+fn wait_for_free_disks(cluster: &Cluster) -> Result<()> {
+    wait::until_ok("the end of disk pressure", Duration::from_secs(30), || {
+        let nodes = cluster.ctl(&["get", "nodes"])?;
+        ensure!(!nodes.contains("DiskPressure"), "{nodes}");
+        Ok(())
+    })
 }
 
 /// A new container that keeps writing survives a full disk only once its agent has measured it.
