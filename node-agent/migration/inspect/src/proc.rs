@@ -108,6 +108,12 @@ fn failed(dir: &str, name: &str, errno: rustix::io::Errno) -> io::Error {
     io::Error::new(errno.kind(), format!("failed to read {dir}/{name}: {errno}"))
 }
 
+/// Returns the open(2) flags in a descriptor's fdinfo (proc_pid_fdinfo(5)).
+pub(crate) fn open_flags(fdinfo: &str) -> i32 {
+    let flags = fdinfo.lines().find_map(|line| line.strip_prefix("flags:")).unwrap_or_default();
+    i32::from_str_radix(flags.trim(), 8).unwrap_or(0)
+}
+
 /// The `Name: value` lines of a file such as `/proc/PID/status`.
 pub(crate) struct Fields<'a>(Vec<(&'a str, &'a str)>);
 

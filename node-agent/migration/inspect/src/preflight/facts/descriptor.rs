@@ -17,7 +17,7 @@ use super::{Device, MemoryBudget, Storage, deleted_bytes, device};
 use crate::directory::DirectoryPosition;
 use crate::eventfd;
 use crate::preflight::deferred::DeferAcceptListener;
-use crate::proc::Fields;
+use crate::proc::{Fields, open_flags};
 
 /// File system magic number of POSIX message queues (statfs(2)).
 const MQUEUE_MAGIC: FsWord = 0x1980_0202;
@@ -197,7 +197,7 @@ impl OpenFile {
             // The descriptor may have been closed meanwhile. The frozen task is checked again.
             is_semaphore: eventfd::is_semaphore(pid, *fd, fdinfo).unwrap_or(false),
             socket: socket.facts,
-            flags: i32::from_str_radix(Fields::of(fdinfo).get("flags"), 8).unwrap_or(0),
+            flags: open_flags(fdinfo),
             terminal: fdinfo_number(fdinfo, "tty-index"),
             watched: fdinfo.lines().filter_map(parse_inotify_watch).collect(),
             defer_accept: duplicate.and_then(DeferAcceptListener::of),

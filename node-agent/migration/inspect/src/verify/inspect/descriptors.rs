@@ -9,7 +9,7 @@ use rustix::fs::{FileType, Stat};
 use super::objects::{OpenObject, ProcessFd};
 use crate::directory::DirectoryPosition;
 use crate::eventfd;
-use crate::proc::ProcDir;
+use crate::proc::{ProcDir, open_flags};
 use crate::verify::container::{Container, Process};
 use crate::verify::property::Property;
 use crate::verify::snapshot::{FactSubject, Snapshot};
@@ -116,13 +116,9 @@ fn is_pseudoterminal(link: &str) -> bool {
     link.starts_with("/dev/pts/")
 }
 
-/// Returns the open(2) flags in a descriptor's fdinfo that a migration must preserve.
-fn open_flags(info: &str) -> i32 {
-    let flags = info.lines().find_map(|line| line.strip_prefix("flags:")).unwrap_or_default();
-    i32::from_str_radix(flags.trim(), 8).unwrap_or(0) & PERSISTENT_FLAGS
-}
-
+/// Records those of a descriptor's open(2) flags that a migration must preserve.
 fn record_flags(subject: FactSubject, flags: i32, into: &mut Snapshot) {
+    let flags = flags & PERSISTENT_FLAGS;
     into.record(Row::Descriptors, subject, Property::Flags, format_args!("0{flags:o}"));
 }
 
