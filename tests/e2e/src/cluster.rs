@@ -7,6 +7,7 @@ pub mod leaks;
 mod machines;
 mod rest;
 mod scrape;
+mod watchdog;
 
 use std::fs::File;
 use std::io::Write;
@@ -22,6 +23,7 @@ pub use dray_proto::version::SIMULATE_NEXT;
 use faults::{Failpoint, FaultAction, FaultPoint};
 use leaks::{ClusterMarkers, HostSnapshot};
 use serde::de::DeserializeOwned;
+use watchdog::Watchdog;
 
 use crate::client::{CounterClient, CounterConfig, REQUEST_INTERVAL};
 use crate::view::{Checkpoint, Event, List, Migration, Node, Task, Volume};
@@ -42,7 +44,7 @@ pub struct ClusterSize {
     pub nodes: u8,
 }
 
-/// A running test cluster, stopped and removed on drop.
+/// A running test cluster, stopped and removed on drop, or when this process dies.
 #[derive(Debug)]
 pub struct Cluster {
     layout: Layout,
@@ -54,8 +56,9 @@ pub struct Cluster {
     engine: Option<String>,
     markers: ClusterMarkers,
     pub(crate) baseline: LinkBaseline,
+    watchdog: Option<Watchdog>,
     /// Lock on the cluster's name, held while the cluster runs.
-    _lock: File,
+    lock: File,
 }
 
 /// Starts a cluster, runs `body`, and tears the cluster down. Checks that each task runs exactly
@@ -236,15 +239,17 @@ impl Cluster {
             engine: std::env::var("DRAY_TEST_ENGINE").ok(),
             markers: ClusterMarkers::default(),
             baseline: LinkBaseline::default(),
-            _lock: lock,
+            watchdog: None,
+            lock,
         };
 
         if let Some(dir) = hardware.binaries {
             cluster.use_binaries(dir);
         }
 
-        // Clean up after an earlier run that was killed.
+        // Clean up after a demo that was kept, or a run that a reboot has ended.
         cluster.down()?;
+        cluster.watchdog = Some(Watchdog::start(&cluster, &cluster.lock)?);
         std::fs::create_dir_all(failpoints)?;
         if let Some(mib) = hardware.disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;
@@ -272,6 +277,11 @@ impl Cluster {
     /// Starts any daemons that aren't running, and waits until all nodes are ready.
     pub fn up(&self) -> Result<()> {
         self.up_with(&[])
+    }
+
+    /// Lets the cluster outlive this process, if that exits without dropping the cluster.
+    pub fn stop_watchdog(&mut self) {
+        self.watchdog = None;
     }
 
     /// Starts one more scheduler, and waits until it votes.

@@ -23,7 +23,6 @@ pub mod churn;
 pub mod client;
 pub mod cluster;
 pub mod identifiers;
-pub mod interrupt;
 pub mod link;
 pub mod load;
 pub mod manifest;

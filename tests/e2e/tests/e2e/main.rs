@@ -60,6 +60,7 @@ mod shared_paths;
 mod side_effects;
 mod soak;
 mod task_commands;
+mod teardown;
 mod tenants;
 mod updates;
 mod verification;

@@ -40,7 +40,6 @@ use anyhow::{Result, ensure};
 use baselines::EngineBaselines;
 use clap::Parser;
 use dray_e2e::cluster::repository;
-use dray_e2e::interrupt;
 use environment::CpuTicks;
 use plan::BenchPlan;
 use report::BenchReport;
@@ -115,7 +114,6 @@ fn render(paths: &[PathBuf]) -> Result<()> {
 }
 
 fn run(arguments: &Arguments) -> Result<()> {
-    interrupt::teardown_on_signal("bench")?;
     let default_path = repository().join("target/bench/report.json");
     let plan = BenchPlan {
         runs: arguments.runs,

@@ -6,6 +6,7 @@
 mod balancing;
 mod chart;
 mod database;
+mod interrupt;
 mod outcome;
 mod reboot;
 mod redis;
@@ -19,7 +20,6 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, repository, with_cluster};
-use dray_e2e::interrupt;
 use scenario::ScenarioResult;
 
 const NAME: &str = "demo";
@@ -88,9 +88,10 @@ fn print_summary(items: &[String]) {
 }
 
 /// Exits without the teardown, so that the cluster stays up.
-fn exit_and_keep(cluster: &Cluster) -> Result<()> {
+fn exit_and_keep(cluster: &mut Cluster) -> Result<()> {
     cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
     print_next_steps(Some(cluster.dir()))?;
+    cluster.stop_watchdog();
     std::process::exit(0)
 }
 

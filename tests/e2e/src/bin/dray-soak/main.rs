@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 use dray_e2e::cluster::{Cluster, repository, with_machines};
-use dray_e2e::interrupt;
 use dray_e2e::shop::INGRESS_TASK;
 use dray_e2e::soak::{Soak, SoakResults};
 use dray_e2e::unattended::{self, MachineFault, UsageHistory};
@@ -62,7 +61,6 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<()> {
     // Soak tests with different seeds may run concurrently.
     let name: &str = format!("soak-{}", arguments.first).leak();
-    interrupt::teardown_on_signal(name)?;
     if let Some(minutes) = arguments.unattended {
         let faults = if arguments.faults.is_empty() {
             MachineFault::value_variants()

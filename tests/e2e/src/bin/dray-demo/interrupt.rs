@@ -1,15 +1,15 @@
-//! Ctrl-C handling: tears down the test cluster before the process exits.
+//! Ctrl-C handling: tears down the demo's cluster before the prompt returns. The cluster's watchdog
+//! would do that only afterwards, and silently.
 
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use dray_e2e::cluster::{built_binary, clusters_dir};
 use nix::sys::signal::{SigSet, Signal};
-
-use crate::cluster::{built_binary, clusters_dir};
 
 /// Makes SIGINT, SIGTERM and SIGHUP tear down the named cluster and then exit. Call this before
 /// starting any thread. Child processes don't inherit the blocked signals.
-pub fn teardown_on_signal(cluster: &'static str) -> Result<()> {
+pub(crate) fn teardown_on_signal(cluster: &'static str) -> Result<()> {
     let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().collect();
     signals.thread_block().context("failed to block signals")?;
     let wait = move || {
