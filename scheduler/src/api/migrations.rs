@@ -108,7 +108,9 @@ impl Api {
         params: CreateMigrationParams,
         options: WriteOptions,
     ) -> Result<Vec<wire::Migration>, Status> {
-        let mut chosen = self.choose_targets(&params).await?;
+        // The request is written even without targets, because it may repeat one that was applied.
+        let no_targets = Some(BTreeMap::new());
+        let mut chosen = self.choose_targets(&params).await?.unwrap_or(no_targets);
         let mut attempts = 1;
         loop {
             let op = Op::CreateMigration {
@@ -128,8 +130,9 @@ impl Api {
             }
 
             // The state may have changed since the targets were chosen. Another attempt is
-            // worthwhile only if the choice is different now.
-            let chosen_again = self.choose_targets(&params).await?;
+            // worthwhile only if the choice is different now. If there is none, only the choice
+            // knows why, because the state machine doesn't see the nodes' measured loads.
+            let chosen_again = self.choose_targets(&params).await?.map_err(refusal_status)?;
             if attempts == TARGET_SELECTION_ATTEMPTS_MAX || chosen_again == chosen {
                 return Err(refused);
             }
@@ -140,13 +143,13 @@ impl Api {
     }
 
     /// Chooses the best target node for each task to migrate. Returns `None` if the user specified
-    /// a target.
+    /// a target. The inner result has the reason why the tasks can't migrate.
     async fn choose_targets(
         &self,
         params: &CreateMigrationParams,
-    ) -> Result<Option<BTreeMap<TaskId, NodeName>>, Status> {
+    ) -> Result<Result<Option<BTreeMap<TaskId, NodeName>>, Refusal>, Status> {
         let CreateMigrationParams { tasks, target: None, overrides } = params else {
-            return Ok(None);
+            return Ok(Ok(None));
         };
 
         let loads = usage::loads(&self.cluster).await;
@@ -155,7 +158,7 @@ impl Api {
                 choose_targets(ClusterSnapshot::with_loads(state, &loads), tasks, overrides)
             })
             .await?;
-        Ok(Some(targets))
+        Ok(targets.map(Some))
     }
 
     /// Writes an operation that creates migrations, and returns them.

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use dray_api::Object;
 use dray_client::{Channel, Kind, Selection};
-use dray_model::usage::{NodeUsage, TaskUsage};
-use dray_proto::messages::{AgentMessage, UsageReport};
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -29,7 +27,7 @@ use wire::workload_service_client::WorkloadServiceClient;
 use crate::agent::FakeAgent;
 use crate::api::reason;
 use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, names, until, workload};
-use crate::migrations::{self, with_two_nodes};
+use crate::migrations::{self, report_full_memory, with_two_nodes};
 use crate::relays::FakePeer;
 use crate::secrets::password;
 
@@ -224,13 +222,7 @@ async fn node_is_cordoned_tainted_drained_and_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_fails_if_memory_in_use_blocks_a_drain() {
     let (lab, source, target) = with_two_nodes().await;
-    let all_memory = TaskUsage {
-        working_set_bytes: 4 << 30,
-        unreclaimable_bytes: 4 << 30,
-        ..TaskUsage::default()
-    };
-    let usage = NodeUsage { other: all_memory, ..NodeUsage::default() };
-    target.send(AgentMessage::Usage(UsageReport::without_histories(usage))).await;
+    report_full_memory(&target).await;
     keep_alive(source);
     keep_alive(target);
 

@@ -7,7 +7,8 @@ use dray_client::Channel;
 use dray_model::MigrationId;
 use dray_model::assignment::MigrationReport;
 use dray_model::migration::{DirtyTracking, Milestone, Side, TransferStatus};
-use dray_proto::messages::{AgentMessage, Hello, Report};
+use dray_model::usage::{NodeUsage, TaskUsage};
+use dray_proto::messages::{AgentMessage, Hello, Report, UsageReport};
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
 use wire::MigrationPhase::{Committed, PreCopy, Prepared, Requested, Reserved, Restored};
@@ -72,6 +73,17 @@ pub(crate) async fn report(agent: &FakeAgent, side: Side, milestone: Milestone) 
         .await;
 }
 
+/// Reports that processes outside of Dray use all of a node's memory.
+pub(crate) async fn report_full_memory(agent: &FakeAgent) {
+    let all_memory = TaskUsage {
+        working_set_bytes: 4 << 30,
+        unreclaimable_bytes: 4 << 30,
+        ..TaskUsage::default()
+    };
+    let usage = NodeUsage { other: all_memory, ..NodeUsage::default() };
+    agent.send(AgentMessage::Usage(UsageReport::without_histories(usage))).await;
+}
+
 async fn progress(agent: &FakeAgent, round: u32) {
     let progress = TransferStatus { round, remaining_bytes: 4096, ..Default::default() };
     agent.send(AgentMessage::Progress([(MigrationId(1), progress)].into())).await;
@@ -79,6 +91,22 @@ async fn progress(agent: &FakeAgent, round: u32) {
 
 async fn migration(channel: Channel) -> wire::Migration {
     get(channel, "m-1").await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusal_names_the_memory_in_use() {
+    let (lab, _source, target) = with_two_nodes().await;
+    report_full_memory(&target).await;
+
+    let admin = lab.admin(lab.follower().await);
+    let refusal = until("the leader to notice the usage", || async {
+        let dry_run = wire::CreateMigrationRequest { validate_only: true, ..request() };
+        MigrationServiceClient::new(admin.clone()).create_migration(dry_run).await.err()
+    })
+    .await;
+
+    assert!(refusal.message().contains("insufficient unused memory"), "{refusal:?}");
+    assert_eq!(refusal.code(), tonic::Code::FailedPrecondition);
 }
 
 #[tokio::test(flavor = "multi_thread")]

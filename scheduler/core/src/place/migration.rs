@@ -361,15 +361,17 @@ pub(crate) fn affinity_group<'a>(
     group
 }
 
-/// Chooses the best target node for each task. Returns an empty map unless all tasks can migrate.
+/// Chooses the best target node for each task.
+///
+/// # Errors
+/// The first blocker found.
 pub fn choose_targets(
     snapshot: ClusterSnapshot<'_>,
     tasks: &BTreeSet<TaskId>,
     overrides: &MigrationOverrides,
-) -> BTreeMap<TaskId, NodeName> {
-    let feasible =
-        check_migrations(snapshot, tasks, overrides, TargetSelection::Best).unwrap_or_default();
-    feasible.into_iter().map(|(task, feasible)| (task, feasible.target)).collect()
+) -> Result<BTreeMap<TaskId, NodeName>, Refusal> {
+    let feasible = check_migrations(snapshot, tasks, overrides, TargetSelection::Best)?;
+    Ok(feasible.into_iter().map(|(task, feasible)| (task, feasible.target)).collect())
 }
 
 /// Returns the workload's migration policy with the request's overrides applied.

@@ -423,6 +423,7 @@ impl Harness {
                 &tasks,
                 &overrides,
             )
+            .unwrap_or_default()
         });
 
         Op::CreateMigration {
