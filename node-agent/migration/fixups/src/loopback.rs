@@ -275,9 +275,12 @@ mod tests {
             let namespace = || netlink::namespace_of(own).unwrap();
             block(namespace()).unwrap();
             check(false);
-            let rules = Command::new("nft").args(["list", "ruleset"]).output().unwrap().stdout;
+
+            // Protocols have names only if the machine has /etc/protocols.
+            let list = ["--numeric-protocol", "list", "ruleset"];
+            let rules = Command::new("nft").args(list).output().unwrap().stdout;
             let rules = String::from_utf8(rules).unwrap();
-            let rule = r#"iif "lo" meta l4proto tcp meta mark != 0x0000c114 drop"#;
+            let rule = r#"iif "lo" meta l4proto 6 meta mark != 0x0000c114 drop"#;
             assert!(rules.contains(rule), "{rules}");
 
             unblock(namespace()).and_then(|()| unblock(namespace())).unwrap();
