@@ -106,6 +106,15 @@ pub fn pgbench_stats(
     })
 }
 
+/// Returns the duration of the longest transaction in pgbench's log, in microseconds.
+pub fn longest_transaction_us(stage: &impl PostgresClient) -> Result<u64> {
+    // With `--rate`, the logged latency includes the schedule lag in the seventh column, which
+    // grows without limit on a machine that can't reach the rate.
+    let longest =
+        format!("cat {LOG}.* | awk '$3 - $7 > max {{ max = $3 - $7 }} END {{ print max }}'");
+    Ok(stage.shell(&longest)?.trim().parse()?)
+}
+
 /// Counts the transactions in pgbench's log that ended within a span of Unix time.
 pub fn transactions_during(stage: &impl PostgresClient, span_us: Range<u64>) -> Result<u32> {
     let Range { start, end } = span_us;

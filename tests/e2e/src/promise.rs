@@ -170,7 +170,7 @@ pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -
             .unwrap_or(0),
         web,
         transactions: tally.requests,
-        longest_transaction: tally.max_latency_us(0, u64::MAX) / 1000,
+        longest_transaction: postgres::longest_transaction_us(&pgbench)? / 1000,
         longest_outside,
     })
 }
