@@ -249,7 +249,7 @@ impl Cluster {
 
         // Clean up after a demo that was kept, or a run that a reboot has ended.
         cluster.down()?;
-        cluster.watchdog = Some(Watchdog::start(&cluster, &cluster.lock)?);
+        cluster.watchdog = Some(Watchdog::start(&cluster)?);
         std::fs::create_dir_all(failpoints)?;
         if let Some(mib) = hardware.disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;

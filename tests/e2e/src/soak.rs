@@ -44,7 +44,7 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(90);
 #[derive(Debug, Clone)]
 pub struct Soak {
     /// Name of the cluster. Only one cluster of a name runs at a time.
-    pub name: &'static str,
+    pub name: String,
     /// Seed of the first migration. Each later migration uses the next seed.
     pub first_seed: u64,
     /// Number of migrations to run.
@@ -87,7 +87,7 @@ impl Soak {
     ) -> Result<u64> {
         let mut seed = first;
         let mut started = false;
-        let ran = with_disks(self.name, SIZE, DISK_MIB, |cluster| {
+        let ran = with_disks(&self.name, SIZE, DISK_MIB, |cluster| {
             for node in cluster.node_names().iter() {
                 cluster.configure(node, THICK_VOLUMES)?;
             }

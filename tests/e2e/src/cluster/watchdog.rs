@@ -1,7 +1,6 @@
 //! Tears a cluster down if the process that owns it is killed, as by Ctrl-C or a test's timeout.
 //! The daemons are in sessions of their own, so they would otherwise run for ever.
 
-use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 
@@ -23,9 +22,9 @@ umount --lazy $DISKS
 pub(super) struct Watchdog(Child);
 
 impl Watchdog {
-    /// Starts the watchdog of a cluster. The watchdog shares `lock`, so that the next cluster of
+    /// Starts the watchdog of a cluster. The watchdog shares its lock, so that the next cluster of
     /// that name waits for the teardown.
-    pub(super) fn start(cluster: &Cluster, lock: &File) -> Result<Watchdog> {
+    pub(super) fn start(cluster: &Cluster) -> Result<Watchdog> {
         let disks: Vec<_> = cluster.data_dirs().map(|dir| dir.display().to_string()).collect();
 
         // The paths aren't arguments, by which the leak check recognizes a cluster's processes.
@@ -35,7 +34,7 @@ impl Watchdog {
             .env("DRAY_LOCAL_DIR", cluster.dir())
             .env("DISKS", disks.join(" "))
             .stdin(Stdio::piped())
-            .stdout(lock.try_clone()?)
+            .stdout(cluster.lock.try_clone()?)
             .stderr(Stdio::null())
             // Terminals and nextest signal the whole process group.
             .process_group(0)

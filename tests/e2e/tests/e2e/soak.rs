@@ -15,9 +15,9 @@ fn criu_migrations_with_random_faults() -> Result<()> {
     soak("soak-criu", "criu")
 }
 
-fn soak(name: &'static str, engine: &str) -> Result<()> {
+fn soak(name: &str, engine: &str) -> Result<()> {
     let soak = Soak {
-        name,
+        name: name.to_owned(),
         first_seed: 1,
         migrations: short_or_full(3, 12),
         engine: engine.into(),

@@ -60,14 +60,14 @@ fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> Result<()> {
     // Soak tests with different seeds may run concurrently.
-    let name: &str = format!("soak-{}", arguments.first).leak();
+    let name = format!("soak-{}", arguments.first);
     if let Some(minutes) = arguments.unattended {
         let faults = if arguments.faults.is_empty() {
             MachineFault::value_variants()
         } else {
             &arguments.faults
         };
-        return run_unattended(name, arguments.first, faults, Duration::from_secs(60 * minutes));
+        return run_unattended(&name, arguments.first, faults, Duration::from_secs(60 * minutes));
     }
 
     let keep = arguments.keep.clone().unwrap_or_else(|| repository().join("target/soak"));
