@@ -108,20 +108,26 @@ impl Api {
         params: CreateMigrationParams,
         options: WriteOptions,
     ) -> Result<Vec<wire::Migration>, Status> {
-        // The request is written even without targets, because it may repeat one that was applied.
-        let no_targets = Some(BTreeMap::new());
-        let mut chosen = self.choose_targets(&params).await?.unwrap_or(no_targets);
-        let mut attempts = 1;
-        loop {
+        let start = |chosen| {
             let op = Op::CreateMigration {
                 tasks: params.tasks.clone(),
                 target: params.target.clone(),
                 overrides: Box::new(params.overrides.clone()),
                 reason: MigrationReason::User,
-                chosen: chosen.clone(),
+                chosen,
             };
+            self.start_migrations(op, options.clone())
+        };
 
-            let refused = match self.start_migrations(op, options.clone()).await {
+        if params.target.is_some() {
+            return start(None).await;
+        }
+
+        // The request is written even without targets, because it may repeat one that was applied.
+        let mut chosen = self.choose_targets(&params).await?.unwrap_or_default();
+        let mut attempts = 1;
+        loop {
+            let refused = match start(Some(chosen.clone())).await {
                 Ok(migrations) => return Ok(migrations),
                 Err(status) => status,
             };
@@ -142,23 +148,18 @@ impl Api {
         }
     }
 
-    /// Chooses the best target node for each task to migrate. Returns `None` if the user specified
-    /// a target. The inner result has the reason why the tasks can't migrate.
+    /// Chooses the best target node for each task to migrate. The inner result has the reason why
+    /// the tasks can't migrate.
     async fn choose_targets(
         &self,
         params: &CreateMigrationParams,
-    ) -> Result<Result<Option<BTreeMap<TaskId, NodeName>>, Refusal>, Status> {
-        let CreateMigrationParams { tasks, target: None, overrides } = params else {
-            return Ok(Ok(None));
-        };
-
+    ) -> Result<Result<BTreeMap<TaskId, NodeName>, Refusal>, Status> {
         let loads = usage::loads(&self.cluster).await;
-        let targets = self
-            .read(|state| {
-                choose_targets(ClusterSnapshot::with_loads(state, &loads), tasks, overrides)
-            })
-            .await?;
-        Ok(targets.map(Some))
+        self.read(|state| {
+            let snapshot = ClusterSnapshot::with_loads(state, &loads);
+            choose_targets(snapshot, &params.tasks, &params.overrides)
+        })
+        .await
     }
 
     /// Writes an operation that creates migrations, and returns them.
