@@ -53,7 +53,8 @@ test("an edit survives an expired login, shows its diff, and is rolled back", as
   await expect(page.locator(".gutter > .bad")).toHaveText(String(line));
   await editor.fill(edited);
   ctl(`token delete editor ${first.token.id}`);
-  await button(page, "Review…").click();
+  // The page polls, so it may have noticed already, and covered the button with the login.
+  await button(page, "Review…").dispatchEvent("click");
   await page.getByLabel("Token or link").fill(ctl("token create editor"));
   await page.keyboard.press("Enter");
   await expect(dialog).toBeHidden();
