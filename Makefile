@@ -148,7 +148,7 @@ test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campa
 test-criu: test ## the end-to-end tests again, with CRIU for each `clusterctl migrate` that names no engine
 	DRAY_TEST_ENGINE=criu $(AS_ROOT) cargo test --locked --workspace --test e2e -- --skip pre_restore::
 
-campaigns: images caddy console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
+campaigns: test-files ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
 	deploy/host/install-tools.sh mkfs.xfs:xfsprogs
 	cargo test --locked --release --workspace --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)

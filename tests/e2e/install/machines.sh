@@ -25,10 +25,21 @@ power_on() {
     local pid
     unshare --net --uts --mount --propagation slave "$LAB/machines.sh" --boot "$1" &
     pid=$! && disown && echo "$pid" >"$LAB/$1.pid"
-    until [[ $(cat "/proc/$pid/comm") == sshd ]]; do sleep 0.02; done
+    wait_for_machine "$1" grep -sqx sshd "/proc/$pid/comm"
     ip link add "to-$1" master wire up type veth peer eth0 netns "$pid"
     nsenter -t "$pid" -n sh -c "ip link set lo up && ip link set eth0 up && ip address add 192.0.2.$2/24 dev eth0"
-    until (: <>"/dev/tcp/192.0.2.$2/22") 2>/dev/null; do sleep 0.02; done
+    wait_for_machine "$1" bash -c ": <>/dev/tcp/192.0.2.$2/22"
+}
+
+# Waits until a command succeeds. Exits with the log of machine $1 if its sshd is gone.
+wait_for_machine() {
+    until "${@:2}" 2>/dev/null; do
+        if [[ ! -e /proc/$(<"$LAB/$1.pid") ]]; then
+            echo "machine $1 didn't start: $(<"$LAB/$1-sshd.log")" >&2
+            exit 1
+        fi
+        sleep 0.02
+    done
 }
 
 # Stops machine $1 and all its processes, and wipes its disk.
@@ -59,7 +70,7 @@ inside() {
     ip address add 192.0.2.254/24 dev wire
     power_on a 1 && power_on b 2 && power_on c 3 && power_on d 4
     ssh() { command ssh -F "$LAB/ssh_config" "$@"; }
-    export -f power_on destroy ssh
+    export -f power_on wait_for_machine destroy ssh
     "${@:2}"
 }
 
