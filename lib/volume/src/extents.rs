@@ -79,11 +79,9 @@ impl<'a> Extents<'a> {
             result => result?,
         };
 
-        let end = match seek(self.image, SeekFrom::Hole(start)) {
-            // The data was just punched out.
-            Err(Errno::NXIO) => self.size_bytes,
-            result => result?,
-        };
+        // If the block at `start` has been discarded since, the next hole is right there. It then
+        // still counts as data, and reads as zeros.
+        let end = seek(self.image, SeekFrom::Hole(start))?.max(start + 1);
 
         // The underlying file system may have smaller blocks than the volume.
         Ok(start / BLOCK_BYTES * BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES))
@@ -105,6 +103,8 @@ fn first_extent(run: Range<u64>, content: &Range<u64>) -> Extent {
 #[expect(clippy::single_range_in_vec_init, reason = "these are lists of ranges")]
 mod tests {
     use std::os::unix::fs::FileExt;
+
+    use rustix::fs::{FallocateFlags, fallocate};
 
     use super::*;
 
@@ -144,5 +144,26 @@ mod tests {
         ] {
             assert_eq!(extents(&ranges), expected, "{ranges:?}");
         }
+    }
+
+    #[test]
+    fn block_discarded_during_the_search_is_still_covered() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(BLOCK_BYTES).unwrap();
+        let blocks = BlockSet::full(BLOCK_BYTES);
+
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                for _ in 0..5000 {
+                    file.write_all_at(&[1], 0).unwrap();
+                    fallocate(&file, punch, 0, BLOCK_BYTES).unwrap();
+                }
+            });
+            while !writer.is_finished() {
+                let extent = Extents::new(&file, BLOCK_BYTES).next(&blocks).unwrap().unwrap();
+                assert_eq!(extent.range(), 0..BLOCK_BYTES);
+            }
+        });
     }
 }

@@ -179,7 +179,9 @@ fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize
         return Ok(None);
     };
 
-    let end = seek(SeekFrom::Hole(start))?.unwrap_or(start);
+    // If the page at `start` has been discarded since, the next hole is right there. It then still
+    // counts as data, because an empty extent would end the search.
+    let end = seek(SeekFrom::Hole(start))?.map_or(start, |hole| hole.max(start + 1));
     let data =
         bytes_to_pages(start)..bytes_to_pages(end.next_multiple_of(PAGE_BYTES)).min(within.end);
     Ok(Some(data).filter(|data| !data.is_empty()))
@@ -188,4 +190,33 @@ fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize
 /// Converts bytes to pages.
 pub(super) fn bytes_to_pages(bytes: u64) -> usize {
     (bytes / PAGE_BYTES) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
+
+    use super::*;
+
+    #[test]
+    fn page_discarded_during_the_search_does_not_hide_later_data() {
+        let file = File::from(memfd_create("discarding", MemfdFlags::CLOEXEC).unwrap());
+        file.write_all_at(&[1], 2 * PAGE_BYTES).unwrap();
+
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                for _ in 0..50_000 {
+                    file.write_all_at(&[1], 0).unwrap();
+                    fallocate(&file, punch, 0, PAGE_BYTES).unwrap();
+                }
+            });
+            while !writer.is_finished() {
+                let (_, chunks) = FileChecksums::default().find_data(&file, 3).unwrap();
+                assert_eq!(chunks.last(), Some(&(2..3)));
+            }
+        });
+    }
 }
