@@ -167,8 +167,7 @@ pub fn crypto_provider() -> CryptoProvider {
         reason = "ring has no post-quantum key exchange, as docs/security.md says"
     )]
     let mut provider = rustls::crypto::ring::default_provider();
-    // Prefer SHA-256: CPUs accelerate it but not SHA-384, which accounts for a third of a
-    // handshake's time.
+    // Prefer SHA-256: CPUs accelerate it, but not SHA-384.
     provider
         .cipher_suites
         .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
