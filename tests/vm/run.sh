@@ -7,8 +7,9 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-# Timeout per tier, in case something hangs. QEMU exits with the process that started it.
-readonly limit=150m
+# Timeout per tier, in case something hangs. The kernel tier needs 150 minutes on a slow machine without KVM. QEMU exits with the
+# process that started it.
+readonly limit=240m
 
 # Each tier, with each release of Debian that it runs on.
 readonly all_runs=(kernel/12 cluster/12 cluster/13 reboot/12)
