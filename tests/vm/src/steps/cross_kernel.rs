@@ -7,6 +7,7 @@ use serde_json::json;
 use super::reach::{apply, wait_for_progress};
 use crate::cluster::{SHORT_TIMEOUT, VmCluster};
 use crate::counter::GuestCounter;
+use crate::guest::Guest;
 use crate::machine::{Debian, Kernel};
 use crate::payload::MOUNT;
 use crate::steps::{
@@ -93,12 +94,15 @@ pub(crate) fn migrates_inaccessible_memory(lab: &mut VmTestEnv) -> Result<String
     Ok(release)
 }
 
-/// A VM's clock counts instructions, so it falls behind while the VM waits for a CPU. Pre-restore
-/// rightly refuses such a target, and only that is retried.
+/// A busy VM's clock counts instructions, while an idle one's follows the host's. So the target of
+/// an idle task falls behind the source, and pre-restore rightly refuses it. Only that is retried.
 fn migrate_with(cluster: &VmCluster, task: &str, target: &str, flags: &str) -> Result<()> {
     let command = format!("migrate {task} --to {target} {flags} --wait --timeout 4m");
-    for _ in 0..SLOW_CLOCK_ATTEMPTS {
-        match cluster.ctl(&command) {
+    let source = cluster.guest_named(&cluster.task(task)?.node)?;
+    for attempt in 0..SLOW_CLOCK_ATTEMPTS {
+        let migrate = || cluster.ctl(&command);
+        let result = if attempt == 0 { migrate() } else { with_slow_clock(&source, migrate) };
+        match result {
             Err(error) if error.to_string().contains("a target whose clock runs slow") => {
                 println!("vm:         the clock of {target} has fallen behind");
             }
@@ -107,6 +111,18 @@ fn migrate_with(cluster: &VmCluster, task: &str, target: &str, flags: &str) -> R
     }
 
     bail!("the clock of {target} keeps falling behind; is the host busy?")
+}
+
+/// Runs `action` while `guest` spends its idle time starting processes, which QEMU emulates slowly.
+fn with_slow_clock<T>(guest: &Guest, action: impl FnOnce() -> Result<T>) -> Result<T> {
+    guest.run(
+        "systemd-run -q --collect --unit slow-clock -p CPUWeight=idle -p RuntimeMaxSec=4m \
+         sh -c 'while /bin/true; do :; done'",
+        SHORT_TIMEOUT,
+    )?;
+    let result = action();
+    let stopped = guest.run("systemctl stop slow-clock", SHORT_TIMEOUT);
+    result.and_then(|value| stopped.map(|_| value))
 }
 
 /// Reboots machine 3 into the newer kernel if necessary, and returns the kernel release.
