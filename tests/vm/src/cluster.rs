@@ -62,12 +62,6 @@ impl VmCluster {
         Ok(machine.with_context(|| format!("machine {number} not found"))?.guest())
     }
 
-    /// Returns a handle for running commands in the VM with this hostname.
-    pub fn guest_named(&self, name: &str) -> Result<Guest> {
-        let machine = self.machines.iter().find(|machine| machine.name == name);
-        Ok(machine.with_context(|| format!("{name} not found"))?.guest())
-    }
-
     /// Powers on any VMs that a failed step left off, and waits until all nodes are ready.
     pub fn ensure_on(&mut self) -> Result<()> {
         for machine in self.machines.iter_mut().filter(|machine| !machine.is_on()) {

@@ -11,7 +11,8 @@ use crate::guest::Guest;
 use crate::machine::{Debian, Kernel};
 use crate::payload::MOUNT;
 use crate::steps::{
-    TASK, VmTestEnv, check_precopy, client_summary, migration_summary, only_runs_on, redis_address,
+    TASK, VmTestEnv, check_precopy, client_summary, migration_summary, number_of, only_runs_on,
+    redis_address,
 };
 
 /// The VM with the newer kernel. `OLD_KERNEL_NODE` runs Debian's stock kernel.
@@ -98,7 +99,7 @@ pub(crate) fn migrates_inaccessible_memory(lab: &mut VmTestEnv) -> Result<String
 /// an idle task falls behind the source, and pre-restore rightly refuses it. Only that is retried.
 fn migrate_with(cluster: &VmCluster, task: &str, target: &str, flags: &str) -> Result<()> {
     let command = format!("migrate {task} --to {target} {flags} --wait --timeout 4m");
-    let source = cluster.guest_named(&cluster.task(task)?.node)?;
+    let source = cluster.guest(number_of(&cluster.task(task)?.node))?;
     for attempt in 0..SLOW_CLOCK_ATTEMPTS {
         let migrate = || cluster.ctl(&command);
         let result = if attempt == 0 { migrate() } else { with_slow_clock(&source, migrate) };
