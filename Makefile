@@ -39,7 +39,7 @@ TRACES ?= ../shared/traces
 RELEASED_PROTOS := tests/formats/protos
 
 # The commit from whose binaries `make test-upgrade` starts: the last release, or its candidate.
-UPGRADE_FROM ?= 8a793d4b19efef5b511304828a5b05628e1db6ce
+UPGRADE_FROM ?= 2fe7c21087f650bfb554e58250e2bcccecb35823
 
 # What the end-to-end tests start. Every build names the whole workspace, because cargo would select other features of the
 # dependencies for single packages, and compile them again.
