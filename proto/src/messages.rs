@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 pub use usage::{ExportedHistories, NodeUsageReport, UsageReport};
 
 use crate::internal::Renewal;
-use crate::version::{self, AGENT_PROTOCOL};
+use crate::version::{self, AGENT_PROTOCOL, OLDEST_AGENT_PROTOCOL};
 
 /// What an agent sends to the leader in its session.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ impl Hello {
             name,
             info,
             protocol: version::newest(AGENT_PROTOCOL),
-            oldest_protocol: AGENT_PROTOCOL,
+            oldest_protocol: OLDEST_AGENT_PROTOCOL,
             seen: None,
             volumes: BTreeMap::new(),
             assignment: None,

@@ -1,12 +1,14 @@
 //! The protocol versions that this release supports.
 //!
-//! So far there is one version of each protocol. So that rolling upgrades stay tested, a
-//! daemon can simulate the next release: see [`simulates_next`].
+//! So that rolling upgrades stay tested, a daemon can simulate the next release: see
+//! [`simulates_next`].
 
 use std::sync::LazyLock;
 
 /// The version of the protocol between agents and schedulers.
-pub const AGENT_PROTOCOL: u32 = 1;
+pub const AGENT_PROTOCOL: u32 = 2;
+/// The version of that protocol in a cluster whose upgrade to this release isn't complete.
+pub const OLDEST_AGENT_PROTOCOL: u32 = 1;
 
 /// The environment variable, and its only effective value, that make a daemon simulate the next
 /// release.

@@ -536,7 +536,7 @@ mod tests {
             ..VoterStatus::default()
         };
         let check = |status, expected: Option<&str>| {
-            assert_eq!(upgrade_blocker(&status, ClusterVersion::TEST_NEXT).as_deref(), expected);
+            assert_eq!(upgrade_blocker(&status, ClusterVersion::V2).as_deref(), expected);
         };
         check(status(true, "0.2.0", 2), None);
         check(

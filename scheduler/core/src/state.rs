@@ -146,7 +146,7 @@ impl State {
     /// Creates the state of an empty cluster. All Raft voters start from the same state.
     pub fn new(cidr: ClusterCidr) -> State {
         State::from_tables(StateTables {
-            cluster_version: ClusterVersion::FIRST,
+            cluster_version: ClusterVersion::LATEST,
             applied: 0,
             clock_ms: 0,
             identity: ClusterIdentity::default(),

@@ -19,10 +19,12 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterVersion(u32);
 
 impl ClusterVersion {
-    /// The cluster version at which every new cluster starts.
+    /// The cluster version of release 1.0.
     pub const FIRST: ClusterVersion = ClusterVersion(1);
-    /// The highest cluster version that this release supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::FIRST;
+    /// The cluster version of release 1.1.
+    pub const V2: ClusterVersion = ClusterVersion(2);
+    /// The highest cluster version that this release supports. A new cluster starts at it.
+    pub const LATEST: ClusterVersion = ClusterVersion::V2;
     /// A future cluster version that exists only in tests. It adds only `Op::TestNextVersion`.
     pub const TEST_NEXT: ClusterVersion = ClusterVersion::LATEST.next();
 

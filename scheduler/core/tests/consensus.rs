@@ -391,7 +391,7 @@ fn newer_entry_needs_upgrade_and_stops_old_scheduler() {
     let refused = trio.at(leader).propose(&new_entry).unwrap_err();
     assert_eq!(
         refused.to_string(),
-        "this operation requires cluster version 2, but the cluster is at version 1"
+        "this operation requires cluster version 3, but the cluster is at version 2"
     );
 
     trio.at(leader)
@@ -408,7 +408,7 @@ fn newer_entry_needs_upgrade_and_stops_old_scheduler() {
     });
     let message = stopped.unwrap().to_string();
     assert!(
-        message.contains("is at version 2, but it supports only versions up to 1"),
+        message.contains("is at version 3, but it supports only versions up to 2"),
         "{message}"
     );
 }

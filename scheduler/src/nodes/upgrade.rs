@@ -96,11 +96,11 @@ mod tests {
         assert_eq!(
             check(1..=1, ClusterVersion::FIRST)
                 + &check(1..=2, ClusterVersion::FIRST)
-                + &check(1..=2, ClusterVersion::TEST_NEXT),
+                + &check(1..=2, ClusterVersion::V2),
             ""
         );
 
-        let old = check(1..=1, ClusterVersion::TEST_NEXT);
+        let old = check(1..=1, ClusterVersion::V2);
         assert!(
             old.contains("too old") && old.contains("version 1 of") && old.contains("version 2;"),
             "{old}"

@@ -226,11 +226,11 @@ impl Scheduler {
     /// cluster version has been raised.
     fn install(&self, fabric: &mut Fabric) -> ClusterVersion {
         let first =
-            self.state().is_none_or(|state| state.cluster_version() == ClusterVersion::FIRST);
+            self.state().is_none_or(|state| state.cluster_version() == ClusterVersion::LATEST);
         match fabric.rng.range(0..10) {
             _ if self.is_tampered_with => self.supported_version,
             0..=4 => ClusterVersion::TEST_NEXT,
-            5 | 6 if first => ClusterVersion::FIRST,
+            5 | 6 if first => ClusterVersion::LATEST,
             _ => self.supported_version,
         }
     }

@@ -155,7 +155,7 @@ impl World {
             let mut scheduler = Scheduler::new(id, clock, timing, planning.clone());
             // Some clusters start on the older version, and some with mixed versions.
             if fabric.rng.chance(500) {
-                scheduler.supported_version = ClusterVersion::FIRST;
+                scheduler.supported_version = ClusterVersion::LATEST;
             }
             (id, scheduler)
         };

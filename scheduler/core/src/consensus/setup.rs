@@ -78,9 +78,7 @@ pub(super) fn raft_config(config: &RaftConfig, applied: u64) -> raft::Config {
 /// The Raft snapshot of an empty data directory, at index 1 and term 1. It lists no voters, so Raft
 /// never starts an election.
 pub(super) fn empty_snapshot(config: &RaftConfig) -> Result<Snapshot, EncodeError> {
-    let mut state = State::new(config.cidr);
-    apply_noop(&mut state, 1);
-    snapshot_of(state.tables(), 1)
+    snapshot_of(initial_state(config).tables(), 1)
 }
 
 /// The first Raft snapshot of a new cluster, whose only voter is this scheduler.
@@ -88,11 +86,17 @@ pub(super) fn first_snapshot(
     config: &RaftConfig,
     address: SocketAddr,
 ) -> Result<Snapshot, EncodeError> {
-    let mut state = State::new(config.cidr);
-    apply_noop(&mut state, 1);
+    let mut state = initial_state(config);
     *state.identity_mut() = ClusterIdentity::new(ClusterId(mix(config.nonce)));
     state.set_members(Members::founded_by(config.id, address, config.nonce));
     snapshot_of(state.tables(), 1)
+}
+
+fn initial_state(config: &RaftConfig) -> State {
+    let mut state = State::new(config.cidr);
+    state.set_cluster_version(config.max_version.min(ClusterVersion::LATEST));
+    apply_noop(&mut state, 1);
+    state
 }
 
 pub(super) fn snapshot_of(tables: &StateTables, term: u64) -> Result<Snapshot, EncodeError> {
