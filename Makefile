@@ -73,8 +73,11 @@ api-tools: ## install the clients that test the API: curl, buf, grpcurl and clie
 	$(call from_conda,grpcurl,$(API_TOOLS)/bin)
 	$(API_TOOLS)/bin/pip install --quiet ./clients/python
 
-console: ## build the web console in target/share/dray/console; installs Node.js 26 in target/tools if the machine's is older
+.PHONY: node
+node:
 	node -e 'process.exit(+(parseInt(process.versions.node) < 26))' 2>/dev/null || $(call conda_install,nodejs=26,$(TOOLS)/node)
+
+console: node ## build the web console in target/share/dray/console; installs Node.js 26 in target/tools if the machine's is older
 	cd ctl/console && { [ node_modules/.package-lock.json -nt package-lock.json ] || npm ci --loglevel error; } && node build.mjs
 
 console-tools: console ## install what the tests of the console need: Chromium
@@ -177,7 +180,7 @@ programs: caddy ## migrate real applications under load, ten times each (docs/co
 	$(call from_conda,cargo-nextest)
 	$(AS_ROOT) cargo nextest run --locked --release --workspace --test programs --profile programs --no-fail-fast
 
-lint: packages console ## formatting, spelling, retired words, protos, TypeScript and clippy, with warnings denied
+lint: packages console lint-scripts ## formatting, spelling, retired words, protos, scripts, TypeScript and clippy, with warnings denied
 	command -v typos >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet typos; } \
 		|| cargo install --locked --root $(TOOLS) typos-cli
 	typos
@@ -187,6 +190,14 @@ lint: packages console ## formatting, spelling, retired words, protos, TypeScrip
 	cd ctl/console && npm run --silent check
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
+
+.PHONY: lint-scripts
+lint-scripts: node ## shellcheck, ruff, ty and oxlint, on the scripts that are newer than release 1.0
+	$(call from_conda,shellcheck)
+	$(INSTALL_VENV)
+	$(API_TOOLS)/bin/pip install --quiet --disable-pip-version-check ruff==0.17.9 ty==1.6.0
+	npm install --prefix $(TOOLS)/oxlint --prefer-offline --no-audit --no-fund --loglevel error oxlint@1.101.0 >/dev/null
+	PATH=$(API_TOOLS)/bin:$(TOOLS)/oxlint/node_modules/.bin:$$PATH tests/lint.sh
 
 record-protos: ## at a release, record the protos that `make lint` compares later ones with
 	rm -rf $(RELEASED_PROTOS)
