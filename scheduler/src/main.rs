@@ -42,6 +42,7 @@ fn main() -> anyhow::Result<ExitCode> {
 
     let args = Args::parse();
     dray_telemetry::install("info,raft=warn");
+    dray_model::time_zone::prefer_system_database();
 
     // A core dump would contain the key that encrypts all secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).context("failed to disable core dumps")?;

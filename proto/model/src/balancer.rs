@@ -6,11 +6,11 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-use chrono::{TimeZone, Timelike, Utc};
-use chrono_tz::Tz;
+use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use crate::backoff::Backoff;
+use crate::time_zone;
 
 /// Cluster-wide settings of the balancer, which live-migrates tasks to even out the nodes' load.
 /// Stored in the Raft log.
@@ -82,12 +82,14 @@ pub struct QuietHours {
 impl QuietHours {
     /// Whether a time, in Unix milliseconds, falls within the daily quiet hours.
     pub fn contains(&self, unix_ms: u64) -> bool {
-        let utc = i64::try_from(unix_ms).ok().and_then(|ms| Utc.timestamp_millis_opt(ms).single());
-        let local =
-            utc.unwrap_or_default().with_timezone(&self.time_zone.parse().unwrap_or(Tz::UTC));
+        let zone = time_zone::find(&self.time_zone).unwrap_or(TimeZone::UTC);
+        let Some(local) = time_zone::local_time(zone, unix_ms) else { return false };
+        let minute = u32::from(local.hour().cast_unsigned()) * 60
+            + u32::from(local.minute().cast_unsigned());
+
         let since_start =
             |minute: u32| (minute + MINUTES_PER_DAY - self.from_minute) % MINUTES_PER_DAY;
-        since_start(local.hour() * 60 + local.minute()) < since_start(self.to_minute)
+        since_start(minute) < since_start(self.to_minute)
     }
 }
 
@@ -99,7 +101,7 @@ impl FromStr for QuietHours {
         let (period, time_zone) = text.split_once(' ').unwrap_or((text, "UTC"));
         let (from_minute, to_minute) = parse_period(period)
             .ok_or("expected two different times of day as HH:MM-HH:MM, such as 09:00-17:00")?;
-        Tz::from_str(time_zone).map_err(|_| {
+        time_zone::find(time_zone).ok_or_else(|| {
             format!("unknown time zone {time_zone:?}: use a name such as Europe/Berlin")
         })?;
 

@@ -49,6 +49,7 @@ pub mod spec;
 pub mod stored;
 pub mod task;
 mod text;
+pub mod time_zone;
 pub mod update;
 pub mod usage;
 pub mod validate;

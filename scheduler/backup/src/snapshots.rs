@@ -252,14 +252,20 @@ fn run_tag(run_ms: u64) -> String {
 }
 
 fn rfc3339(ms: u64) -> String {
-    let time = chrono::DateTime::from_timestamp_millis(ms.cast_signed()).unwrap_or_default();
-    time.to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
+    jiff::Timestamp::from_second((ms / 1000).cast_signed())
+        .unwrap_or(jiff::Timestamp::UNIX_EPOCH)
+        .to_string()
 }
 
 fn unix_ms<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    let time = chrono::DateTime::parse_from_rfc3339(&String::deserialize(from)?)
-        .map_err(serde::de::Error::custom)?;
-    Ok(u64::try_from(time.timestamp_millis()).unwrap_or(0).min(TIME_MS_MAX))
+    let text = String::deserialize(from)?;
+    // jiff's range ends a day before that of RFC 3339.
+    if text.starts_with("9999-") {
+        return Ok(TIME_MS_MAX);
+    }
+
+    let time: jiff::Timestamp = text.parse().map_err(serde::de::Error::custom)?;
+    Ok(u64::try_from(time.as_millisecond()).unwrap_or(0).min(TIME_MS_MAX))
 }
 
 #[cfg(test)]

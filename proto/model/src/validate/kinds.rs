@@ -74,10 +74,12 @@ fn check_disruptions(found: &mut Violations<'_>, spec: &WorkloadSpec) {
 /// Validates a workload's cron schedule. This runs when a user submits the spec, not when the Raft
 /// log is applied, because the result depends on the scheduler's time zone database.
 pub fn schedule_violations(spec: &WorkloadSpec) -> Vec<Violation> {
-    let Some(Err(error)) = spec.cron.as_ref().map(Schedule::of) else { return Vec::new() };
+    let Some(Err(error)) = spec.cron.as_ref().map(Schedule::submitted) else { return Vec::new() };
     let field = match error {
         ScheduleError::TimeZone { .. } => "spec.cron.timeZone",
-        ScheduleError::Pattern { .. } | ScheduleError::Never { .. } => "spec.cron.schedule",
+        ScheduleError::Pattern { .. }
+        | ScheduleError::ExtraFields { .. }
+        | ScheduleError::Never { .. } => "spec.cron.schedule",
     };
     vec![Violation { field: field.into(), problem: error.to_string() }]
 }
