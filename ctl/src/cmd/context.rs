@@ -136,9 +136,9 @@ fn insert(config: &mut ClientConfig, name: &str, context: ClusterContext) -> Res
 
 fn from_file(path: &Path) -> Result<ClusterContext> {
     let text = if path == "-" {
-        std::io::read_to_string(std::io::stdin())
+        dray_host::text::read_from(std::io::stdin())
     } else {
-        std::fs::read_to_string(path)
+        dray_host::text::read(path)
     }?;
     let file = ClientConfig::parse(&text)?;
     file.contexts.get(file.current()).cloned().context("it has no `currentContext`")

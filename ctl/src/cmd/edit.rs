@@ -76,7 +76,7 @@ pub(crate) async fn run(
     // Even an editor that fails may have saved changes, so its error is returned only later.
     let editor_result = open_editor(&path).await;
 
-    let after = std::fs::read_to_string(&path)
+    let after = dray_host::text::read(&path)
         .with_context(|| format!("failed to read {}", path.display()))?;
 
     // An unchanged or emptied file cancels the edit, and has nothing that is worth keeping.

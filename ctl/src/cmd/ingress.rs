@@ -98,7 +98,7 @@ struct EnableArgs {
 impl EnableArgs {
     fn request(&self) -> Result<wire::EnableIngressRequest> {
         let acme_ca = match &self.acme_ca {
-            Some(path) => std::fs::read_to_string(path)
+            Some(path) => dray_host::text::read(path)
                 .with_context(|| format!("failed to read {}", path.display()))?,
             None => String::new(),
         };

@@ -77,7 +77,7 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
 fn read_token(args: &Args, out: &mut Printer) -> anyhow::Result<String> {
     if let Some(path) = args.token_file.as_ref().filter(|path| *path != "-") {
         // The path may be a token, so the error leaves it out.
-        return std::fs::read_to_string(path).context("failed to read the file of --token-file");
+        return dray_host::text::read(path).context("failed to read the file of --token-file");
     }
 
     if stdin().is_terminal() {

@@ -205,7 +205,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
 
 fn read_password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
     if args.password_stdin {
-        let text = std::io::read_to_string(std::io::stdin())
+        let text = dray_host::text::read_from(std::io::stdin())
             .context("failed to read the password from stdin")?;
         return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
     }
@@ -225,7 +225,7 @@ fn read_password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> 
 fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
     let mut pem = String::new();
     for file in files {
-        let text = std::fs::read_to_string(file)
+        let text = dray_host::text::read(file)
             .with_context(|| format!("failed to read {}", file.display()))?;
         anyhow::ensure!(text.contains("-----BEGIN "), "{} is not a PEM file", file.display());
         anyhow::ensure!(

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use dray_api::manifest::TEXT_BYTES_MAX;
+use dray_host::text::InvalidText;
 
 use super::file::ManifestFile;
 use super::problem::ManifestProblem;
@@ -81,7 +82,7 @@ fn read_file(path: &Path) -> Result<ManifestFile, ManifestProblem> {
     Ok(ManifestFile { name, text, compose_origin: None })
 }
 
-/// Reads a manifest file as UTF-8 text. `name` is only for error messages.
+/// Reads a manifest file as text. `name` is only for error messages.
 fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
     let mut bytes = Vec::new();
 
@@ -96,12 +97,7 @@ fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
         return Err(ManifestProblem::in_file(name, &problem));
     }
 
-    let text = String::from_utf8(bytes).map_err(|error| {
-        let valid_prefix = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = 1 + valid_prefix.iter().filter(|byte| **byte == b'\n').count();
-        ManifestProblem::in_file(&format!("{name}:{line}"), "invalid UTF-8")
-    })?;
-
-    // Some editors start a file with a byte order mark.
-    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
+    dray_host::text::decode(&bytes).map_err(|InvalidText { line, encoding }| {
+        ManifestProblem::in_file(&format!("{name}:{line}"), &format!("invalid {encoding}"))
+    })
 }

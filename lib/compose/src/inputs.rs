@@ -76,14 +76,11 @@ impl Inputs<'_> {
         Ok(bytes)
     }
 
-    /// Reads a UTF-8 text file. Errors are reported at `named_at`, the place in the Compose file
+    /// Reads a text file. Errors are reported at `named_at`, the place in the Compose file
     /// that references it.
     pub(crate) fn text(&self, path: &Path, named_at: &SourceLocation) -> Result<String> {
-        let text =
-            String::from_utf8(self.bytes(path, TEXT_BYTES_MAX, named_at)?).map_err(|_| {
-                named_at.diagnostic(format!("{} is not valid UTF-8", self.display(path)))
-            })?;
-        Ok(text.trim_start_matches('\u{feff}').into())
+        dray_host::text::decode(&self.bytes(path, TEXT_BYTES_MAX, named_at)?)
+            .map_err(|error| named_at.diagnostic(format!("{}: {error}", self.display(path))))
     }
 }
 

@@ -117,7 +117,8 @@ async fn read_text(body: Body, version: Version, content_type: &str) -> Result<S
         return Err(Error::http(StatusCode::REQUEST_TIMEOUT, message));
     };
 
-    String::from_utf8(bytes?).map_err(|_| ValidationError::field("body", "must be UTF-8").into())
+    dray_host::text::decode(&bytes?)
+        .map_err(|_| ValidationError::field("body", "must be UTF-8").into())
 }
 
 async fn read_bytes(body: Body, version: Version) -> Result<Vec<u8>, Error> {

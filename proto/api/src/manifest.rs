@@ -98,8 +98,7 @@ pub enum Checked {
 /// Parses and validates the non-empty YAML or JSON documents of a text, in order. A syntax error is
 /// the only item.
 pub fn parse(text: &str) -> Vec<Result<Document, Vec<Problem>>> {
-    // Some editors start a file with a byte order mark.
-    match tree::parse(text.strip_prefix('\u{feff}').unwrap_or(text)) {
+    match tree::parse(text) {
         Ok(trees) if trees.len() > DOCUMENTS_MAX => {
             let text = format!("more than {DOCUMENTS_MAX} documents; apply them in several parts");
             vec![Err(vec![Problem {

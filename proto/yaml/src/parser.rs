@@ -292,6 +292,13 @@ mod tests {
     }
 
     #[test]
+    fn byte_order_mark_is_no_content() {
+        for text in ["a: 1\nb: 2", "{\"a\": 1}", "# c\n---\na: 1"] {
+            assert!(parse(&format!("\u{feff}{text}")).unwrap() == parse(text).unwrap(), "{text}");
+        }
+    }
+
+    #[test]
     fn tabs_are_blamed_only_in_yaml() {
         let error = |text: &str| parse(text).err().unwrap().text;
 

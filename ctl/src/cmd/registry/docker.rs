@@ -28,7 +28,7 @@ pub(super) fn credentials(host: &str) -> Result<(String, String)> {
 }
 
 fn find_in_file(file: &Path, host: &str) -> Result<(String, String)> {
-    let config = serde_json::from_slice(&std::fs::read(file)?)?;
+    let config = serde_json::from_str(&dray_host::text::read(file)?)?;
     find(&config, host, run_credential_helper)
 }
 

@@ -107,7 +107,7 @@ pub(super) fn parse_memory(text: &str) -> Result<MemoryBytes, QuantityError> {
 pub(super) fn environment(files: &[PathBuf], flags: &[String]) -> anyhow::Result<Vec<EnvVar>> {
     let mut all = Vec::new();
     for file in files {
-        let text = std::fs::read_to_string(file)
+        let text = dray_host::text::read(file)
             .with_context(|| format!("failed to read {}", file.display()))?;
         let lines = text
             .lines()

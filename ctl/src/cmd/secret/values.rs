@@ -95,7 +95,7 @@ fn named_file(path: &Path) -> Result<(String, Vec<u8>)> {
 
 fn env_entries(bytes: &[u8]) -> Result<Vec<(String, Vec<u8>)>> {
     let mut entries = Vec::new();
-    for (index, line) in str::from_utf8(bytes)?.lines().map(str::trim_start).enumerate() {
+    for (index, line) in dray_host::text::decode(bytes)?.lines().map(str::trim_start).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }

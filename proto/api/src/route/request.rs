@@ -159,7 +159,6 @@ fn check_namespace(name: &str) -> Result<(), ValidationError> {
 
 /// Parses at most one document, which must be a mapping.
 fn parse(text: &str) -> Result<Option<Node>, ValidationError> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut documents = tree::parse(text).map_err(|problem| violations(vec![problem]))?;
     match documents.as_slice() {
         [] | [Node { value: Tree::Map(_), .. }] => Ok(documents.pop()),
