@@ -1,6 +1,6 @@
 //! The categories of process state that are compared before and after a migration.
 //!
-//! Their table in `docs/compatibility.md` is generated from this file:
+//! Their table in `docs/internals/verification.md` is generated from this file:
 //! `UPDATE_DOCS=1 cargo test -p dray-inspect table`.
 
 use std::fmt;
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn compatibility_doc_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/compatibility.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/internals/verification.md");
         let page = std::fs::read_to_string(path).unwrap();
         let before = page.split_once(BEGIN).unwrap().0;
         let after = page.split_once(END).unwrap().1;
@@ -132,7 +132,7 @@ mod tests {
 
         assert!(
             page == wanted,
-            "docs/compatibility.md is out of date: run this test with UPDATE_DOCS=1"
+            "docs/internals/verification.md is out of date: run this test with UPDATE_DOCS=1"
         );
     }
 }
