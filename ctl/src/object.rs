@@ -25,7 +25,7 @@ mod ingress;
 mod ip_pool;
 mod migration;
 mod namespace;
-pub(crate) mod node;
+mod node;
 mod secret;
 mod target;
 mod task;
@@ -38,6 +38,7 @@ use std::pin::Pin;
 
 pub(crate) use checkpoint::checkpoint_stats;
 use dray_api::json::Json;
+pub(crate) use dray_api::summary::workload::is_job;
 use dray_client::{CallError, Channel, Client, Selection, Watch, WatchEvent};
 use dray_model::namespace::{DEFAULT, qualify};
 use dray_proto::v1 as wire;
@@ -49,7 +50,7 @@ pub(crate) use target::{
 pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
 use tonic::{Response, Status};
 pub(crate) use user::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};
-pub(crate) use workload::{is_job, runs_table, status as workload_status};
+pub(crate) use workload::{runs_table, status as workload_status};
 
 use crate::output::Scope;
 

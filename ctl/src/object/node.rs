@@ -1,14 +1,13 @@
 //! Display of nodes: the machines that run tasks.
 
-use dray_api::Object as _;
-use dray_model::node_probe::{NodeProbe, PROBE_FAILED};
+use dray_api::summary::node::failing_probes;
+use dray_api::{Object as _, summary};
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::node_service_client::NodeServiceClient;
 
 use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
 use crate::output::describe::{fields, section, timestamp_with_age};
-use crate::output::enum_name::{self, title};
 use crate::output::table::{pairs, plain};
 use crate::output::text::{age, bytes, cpu_cores, share};
 
@@ -141,96 +140,16 @@ fn resource_row(
     ]
 }
 
-/// Returns the conditions of a node whose probes fail.
-fn failing_probes(node: &wire::Node) -> impl Iterator<Item = &wire::Condition> {
-    node.conditions.iter().filter(|condition| condition.reason == PROBE_FAILED)
-}
-
-/// Whether a failing probe makes a node `NotReady`. `Ports` is only a warning.
-pub(crate) fn has_blocking_fault(node: &wire::Node) -> bool {
-    failing_probes(node).any(|probe| probe.r#type != NodeProbe::Ports.condition())
-}
-
-/// Formats a node's status in kubectl's style, such as `Ready,Cordoned`.
+/// Formats a node's STATUS column, such as `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
-    // A silent node is missing heartbeats, but isn't lost yet.
-    let mut status =
-        if node.silent { "Silent".into() } else { title(enum_name::of(node.liveness())) };
-    if has_blocking_fault(node) {
-        status = status.replace("Ready", "NotReady");
+    let status = node.summary.clone().unwrap_or_else(|| summary::node::of(node)).status;
+    match &node.contention {
+        Some(contention) => format!("{status},{}", contention.status),
+        None => status,
     }
-    for probe in failing_probes(node) {
-        status = format!("{status},{}Failed", probe.r#type);
-    }
-    if node.off {
-        status.push_str(",Off");
-    }
-
-    // Only the most advanced step of taking a node out of service is shown.
-    if node.deleting {
-        status.push_str(",Deleting");
-    } else if node.condition("Drained").is_some_and(|drained| drained.status) {
-        status.push_str(",Drained");
-    } else if node.draining {
-        status.push_str(",Draining");
-    } else if node.cordoned {
-        status.push_str(",Cordoned");
-    }
-
-    if !node.taints.is_empty() {
-        status.push_str(",Tainted");
-    }
-    if node.disk_pressure {
-        status.push_str(",DiskPressure");
-    }
-
-    status
 }
 
 /// Formats a CPU quantity in manifest syntax, such as `250m` or `2`.
 pub(crate) fn cpu(millis: u64) -> String {
     dray_model::CpuMillis(millis).to_string()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hidden_listener_leaves_node_ready() {
-        for (probe, expected) in [("Ports", "Ready,PortsFailed"), ("DNS", "NotReady,DNSFailed")] {
-            let failing = wire::Condition {
-                r#type: probe.into(),
-                reason: PROBE_FAILED.into(),
-                ..Default::default()
-            };
-            let node = wire::Node {
-                liveness: wire::Liveness::Ready.into(),
-                conditions: vec![failing],
-                ..Default::default()
-            };
-
-            assert_eq!(status(&node), expected);
-        }
-    }
-
-    #[test]
-    fn empty_node_is_drained() {
-        for (is_empty, expected) in [(false, "Ready,Draining"), (true, "Ready,Drained")] {
-            let drained = wire::Condition {
-                r#type: "Drained".into(),
-                status: is_empty,
-                ..Default::default()
-            };
-            let node = wire::Node {
-                liveness: wire::Liveness::Ready.into(),
-                cordoned: true,
-                draining: true,
-                conditions: vec![drained],
-                ..Default::default()
-            };
-
-            assert_eq!(status(&node), expected);
-        }
-    }
 }

@@ -1,6 +1,6 @@
 //! Display of tasks: the replicas of workloads.
 
-use dray_api::Object as _;
+use dray_api::{Object as _, summary};
 use dray_client::{CallError, Client, Selection};
 use dray_model::image;
 use dray_proto::time::WireTime;
@@ -202,73 +202,15 @@ fn container_state(container: &wire::ContainerStatus) -> &'static str {
     }
 }
 
-/// Formats a task's STATUS column: phase, readiness, migration in progress and exit code.
+/// Formats a task's STATUS column, with the progress of an image's transfer.
 pub(crate) fn status(task: &wire::Task) -> String {
-    let mut status = phase_status(task);
-    if let Some(init) = task.containers.iter().find(|container| container.init && container.running)
+    let mut status = task.summary.clone().unwrap_or_else(|| summary::task::of(task)).status;
+    if let Some(wire::ImageProgress { done_bytes, total_bytes }) = task.pulling
+        && let Some(percent) = done_bytes.saturating_mul(100).checked_div(total_bytes)
     {
-        status.push_str(&format!(",init({})", init.name));
+        status.push_str(&format!("({percent}% of {})", bytes(total_bytes)));
     }
-
-    if let Some(wire::ImageProgress { done_bytes, total_bytes }) = task.pulling {
-        status.push_str(",pulling");
-        if let Some(percent) = done_bytes.saturating_mul(100).checked_div(total_bytes) {
-            status.push_str(&format!("({percent}% of {})", bytes(total_bytes)));
-        }
-    }
-
-    if !task.migration.is_empty() {
-        status.push_str(&format!(",migrating({})", task.migration));
-    }
-
-    if !task.suspended_by.is_empty() {
-        status.push_str(&format!(",suspended({})", task.suspended_by));
-    } else if !task.restoring_from.is_empty() {
-        status.push_str(&format!(",restoring({})", task.restoring_from));
-    }
-
-    status + &exit_suffix(task)
-}
-
-/// Formats a task's phase. For a running task, shows instead whatever keeps it from serving.
-fn phase_status(task: &wire::Task) -> String {
-    if task.phase() == TaskPhase::Stopped && !task.preempted_by.is_empty() {
-        return "Preempted".into();
-    }
-
-    let phase = title(enum_name::of(task.phase()));
-    if task.phase() != TaskPhase::Running {
-        return phase;
-    }
-    if task.node_silent {
-        return "Unknown".into();
-    }
-    if task.transfer_phase() == TransferPhase::Frozen {
-        return "Frozen".into();
-    }
-
-    match (task.pause_requested, task.paused) {
-        (true, true) => "Paused".into(),
-        (true, false) => "Pausing".into(),
-        (false, true) => "Paused,unpausing".into(),
-        (false, false) if task.ready => phase,
-        (false, false) => format!("{phase},unready"),
-    }
-}
-
-/// Formats how a task that has stopped has exited, such as `(1)`. Empty for any other task.
-fn exit_suffix(task: &wire::Task) -> String {
-    let has_stopped = matches!(
-        task.phase(),
-        TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Failed | TaskPhase::Stopped
-    );
-    match &task.last_exit {
-        Some(exit) if has_stopped && exit.oom_killed => "(out of memory)".into(),
-        // A bare number could be mistaken for a retry count.
-        Some(exit) if task.phase() == TaskPhase::BackOff => format!("(exit={})", exit.code),
-        Some(exit) if has_stopped => format!("({})", exit.code),
-        Some(_) | None => String::new(),
-    }
+    status
 }
 
 /// Formats a task's status as a progress message: `task/web-0 is Pending: no node has enough
@@ -308,7 +250,7 @@ mod tests {
             ..Default::default()
         };
 
-        assert_eq!(phase_status(&task), "Unknown");
+        assert_eq!(status(&task), "Unknown");
         assert_eq!(task.remark(0), "the cluster is on hold");
     }
 

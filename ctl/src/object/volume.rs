@@ -42,6 +42,11 @@ impl ApiObject for wire::Volume {
         (narrow, vec![self.directory.clone()])
     }
 
+    fn remark(&self, _now_ms: u64) -> String {
+        let replication = self.replication.as_ref();
+        replication.map_or(&self.replication_error, |summary| &summary.message).clone()
+    }
+
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let used_by = match self.task.as_str() {
             "" => "<none> (retained until deleted)".to_owned(),
@@ -63,7 +68,7 @@ impl ApiObject for wire::Volume {
             ("Directory", format!("volumes/{} in the node's data directory", self.directory)),
             ("Used by", used_by),
             ("Replica", replica_summary(self, now_ms)),
-            ("Replication error", self.replication_error.clone()),
+            ("Replication error", self.remark(now_ms)),
             (
                 "Bases",
                 self.bases
@@ -123,10 +128,10 @@ fn replica_summary(volume: &wire::Volume, now_ms: u64) -> String {
         });
     let replicas = current.into_iter().chain(retired).collect::<Vec<_>>().join("; ");
 
-    match (volume.replication_error.is_empty(), replicas.is_empty()) {
-        (true, _) => replicas,
-        (false, true) => "none (failing)".into(),
-        (false, false) => format!("{replicas} (failing)"),
+    match volume.replication.as_ref().filter(|summary| !summary.message.is_empty()) {
+        None => replicas,
+        Some(problem) if replicas.is_empty() => format!("none ({})", problem.status.to_lowercase()),
+        Some(problem) => format!("{replicas} ({})", problem.status.to_lowercase()),
     }
 }
 

@@ -3,7 +3,8 @@
 use std::str::FromStr;
 use std::sync::LazyLock;
 
-use dray_api::Object as _;
+use dray_api::summary::workload::{is_job, of_run};
+use dray_api::{Object as _, summary};
 use dray_model::{CpuMillis, MemoryBytes, namespace};
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
@@ -19,7 +20,7 @@ impl ApiObject for wire::Workload {
     fn info() -> KindInfo {
         KindInfo {
             names: ["workload", "workloads", "wl"],
-            columns: &["NAME", "TYPE", "READY", "UPDATED", "REVISION", "AGE"],
+            columns: &["NAME", "TYPE", "STATUS", "READY", "UPDATED", "REVISION", "AGE"],
             wide_columns: &["SERVICE IP", "PORTS", "IMAGE", "CPU", "MEMORY", "LABELS"],
             related: &[ObjectKind::Task, ObjectKind::Volume, ObjectKind::Event],
             max_listed: usize::MAX,
@@ -33,11 +34,12 @@ impl ApiObject for wire::Workload {
     fn cells(&self, now_ms: u64) -> Cells {
         let spec = self.spec.clone().unwrap_or_default();
         let status = status(self);
-        let ready = if is_job(self) { status.succeeded } else { status.ready };
+        let wire::ReadyCount { ready, all } = tasks(self);
         let narrow = vec![
             self.name().into(),
-            type_and_activity(&spec, status),
-            format!("{ready}/{}", wanted(self)),
+            enum_name::of(spec.r#type()),
+            status_text(self),
+            format!("{ready}/{all}"),
             status.updated.to_string(),
             status.revision.to_string(),
             age(self.created_ms(), now_ms),
@@ -63,13 +65,13 @@ impl ApiObject for wire::Workload {
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),
             ("Type", enum_name::of(spec.r#type())),
+            ("Status", status_text(self)),
             ("Revision", status.revision.to_string()),
             ("Tasks", task_counts(self)),
             ("Service IP", status.service_ip.clone()),
             ("Ports", ports(&spec)),
             ("Next run", if_known(status.next_run_at.ms(), rfc3339)),
             ("Update", rollout_summary(self)),
-            ("Deleting", if status.deleting { "yes".into() } else { String::new() }),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
         if !status.runs.is_empty() {
@@ -95,18 +97,9 @@ impl ApiObject for wire::Workload {
     }
 }
 
-/// Formats the TYPE column: a workload's type, and what it is doing, as in `cron,suspended`.
-fn type_and_activity(spec: &wire::WorkloadSpec, status: &wire::WorkloadStatus) -> String {
-    let workload_type = enum_name::of(spec.r#type());
-    if status.deleting {
-        format!("{workload_type},deleting")
-    } else if spec.cron.as_ref().is_some_and(|cron| cron.suspended) {
-        format!("{workload_type},suspended")
-    } else if let Some(last_run) = status.runs.last() {
-        format!("{workload_type},{}", run_state(last_run))
-    } else {
-        workload_type
-    }
+/// Formats a workload's STATUS column, such as `Ready,RolledBack`.
+fn status_text(workload: &wire::Workload) -> String {
+    status(workload).summary.clone().unwrap_or_else(|| summary::workload::of(workload)).status
 }
 
 /// Formats a workload's ports in Docker's style: `8080->80/tcp` is port 80 published as 8080.
@@ -121,21 +114,6 @@ fn format_port(port: &wire::Port) -> String {
     let published = port.publish.map(|published| format!("{published}->")).unwrap_or_default();
     let protocol = if port.protocol() == wire::Protocol::Udp { "udp" } else { "tcp" };
     format!("{published}{}/{protocol}", port.port)
-}
-
-/// Whether the workload's tasks run to completion, i.e. it is a job or cron job.
-pub(crate) fn is_job(workload: &wire::Workload) -> bool {
-    let kind = workload.spec.as_ref().map(wire::WorkloadSpec::r#type);
-    matches!(kind, Some(wire::WorkloadType::Job | wire::WorkloadType::Cron))
-}
-
-/// Returns a job run's state: `running`, `succeeded` or `failed`.
-fn run_state(run: &wire::JobRun) -> &'static str {
-    match (run.ended_at.ms(), run.failure.is_none()) {
-        (0, _) => "running",
-        (_, true) => "succeeded",
-        (_, false) => "failed",
-    }
 }
 
 /// Renders a table of a job's runs, followed by the last log lines of the failed ones.
@@ -166,7 +144,7 @@ fn run_row(run: &wire::JobRun, now_ms: u64) -> Vec<String> {
         run.number.to_string(),
         age(run.started_at.ms(), now_ms),
         span(took_ms / 1000 * 1000),
-        run_state(run).into(),
+        of_run(run).status.to_lowercase(),
         run.failure.as_ref().map(|failure| failure.reason.clone()).unwrap_or_default(),
     ]
 }
@@ -177,18 +155,12 @@ pub(crate) fn status(workload: &wire::Workload) -> &wire::WorkloadStatus {
     workload.status.as_ref().unwrap_or(&EMPTY)
 }
 
-/// Returns a workload's desired number of tasks. For a job, that is the number of tasks that must
-/// succeed.
-fn wanted(workload: &wire::Workload) -> u32 {
-    let Some(spec) = &workload.spec else { return 0 };
-    match spec.r#type() {
-        wire::WorkloadType::Daemon => status(workload).wanted,
-        _ => spec.job.and_then(|job| job.completions).or(spec.replicas).unwrap_or(1),
-    }
+fn tasks(workload: &wire::Workload) -> wire::ReadyCount {
+    status(workload).tasks.unwrap_or_else(|| summary::workload::tasks(workload))
 }
 
 fn task_counts(workload: &wire::Workload) -> String {
-    let wanted = wanted(workload);
+    let wanted = tasks(workload).all;
     let wire::WorkloadStatus { running, ready, updated, succeeded, .. } = status(workload);
     if is_job(workload) {
         return format!("{wanted} desired, {running} running, {succeeded} succeeded");

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use dray_proto::v1::{Cluster, Liveness, Node, SchedulerStatus};
+use dray_api::summary::cluster::{cluster_id, is_member, refused_nodes};
+pub(crate) use dray_api::summary::cluster::{has_leader, has_quorum};
+use dray_api::wait::READY;
+use dray_api::{Object as _, summary};
+use dray_proto::v1::{Cluster, Liveness, Node, ReadyCount, SchedulerStatus, StatusLevel};
 use serde::Serialize;
 
-use crate::object::node::has_blocking_fault;
 use crate::object::{Object, is_running};
 use crate::output::escape::printable;
 use crate::output::table::plain;
@@ -72,16 +75,13 @@ struct SchedulerView<'a> {
 #[derive(Clone, Copy, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Counts {
-    all: usize,
-    ready: usize,
+    all: u32,
+    ready: u32,
 }
 
-impl Counts {
-    fn of(objects: &[Object], is_ready: impl Fn(&Object) -> bool) -> Counts {
-        Counts {
-            all: objects.len(),
-            ready: objects.iter().filter(|object| is_ready(object)).count(),
-        }
+impl From<ReadyCount> for Counts {
+    fn from(ReadyCount { ready, all }: ReadyCount) -> Counts {
+        Counts { all, ready }
     }
 }
 
@@ -118,57 +118,36 @@ impl<'a> StatusView<'a> {
                 .map(|reported| scheduler(status, reported))
                 .collect(),
             agents: agents(nodes.unwrap_or_default()),
-            nodes: nodes.map(|nodes| Counts::of(nodes, is_ready_node)),
-            tasks: tasks.map(|tasks| Counts::of(tasks, is_running_task)),
+            nodes: nodes.map(|nodes| node_count(status, nodes).into()),
+            tasks: tasks.map(|tasks| count(tasks, is_running_task).into()),
         }
     }
-}
-
-/// Returns the cluster ID of the responding scheduler or, if it has no data, of the first other
-/// scheduler that has one.
-fn cluster_id(status: &Cluster) -> &str {
-    let others = status.schedulers.iter().map(|one| &one.cluster_id);
-    std::iter::once(&status.cluster_id)
-        .chain(others)
-        .find(|id| !id.is_empty())
-        .map_or("", String::as_str)
-}
-
-fn is_member(status: &Cluster, scheduler: &SchedulerStatus) -> bool {
-    scheduler.reachable
-        && !scheduler.cluster_id.is_empty()
-        && scheduler.cluster_id == cluster_id(status)
-}
-
-/// Returns the nodes that schedulers refuse to serve, with reasons. If the cluster has a leader,
-/// schedulers that don't belong to the cluster are ignored.
-fn refused_nodes(status: &Cluster) -> BTreeMap<&str, &str> {
-    let schedulers =
-        status.schedulers.iter().filter(|one| is_member(status, one) || !has_leader(status));
-    schedulers.flat_map(|one| &one.refused_nodes).map(|(node, why)| (&**node, &**why)).collect()
-}
-
-/// Whether the responding scheduler can reach a quorum of the cluster's schedulers.
-pub(crate) fn has_quorum(status: &Cluster) -> bool {
-    let voters = || status.schedulers.iter().filter(|one| !one.learner);
-    2 * voters().filter(|one| is_member(status, one)).count() > voters().count()
-}
-
-/// Whether the cluster has both a leader and a quorum.
-pub(crate) fn has_leader(status: &Cluster) -> bool {
-    has_quorum(status) && status.schedulers.iter().any(|one| one.leader && is_member(status, one))
 }
 
 /// Whether the cluster is fully healthy: it has a leader, isn't on hold (read-only because its Raft
 /// log is outdated), and all schedulers and nodes are available.
 pub(crate) fn is_healthy(status: &Cluster, nodes: &[Object]) -> bool {
-    let serves_all = status.hold.is_none() && refused_nodes(status).is_empty();
-    let is_complete = status.schedulers.iter().all(|one| is_member(status, one));
-    has_leader(status) && serves_all && is_complete && nodes.iter().all(is_ready_node)
+    let summary = status.summary.clone().unwrap_or_else(|| {
+        summary::cluster::of(&Cluster { nodes: Some(node_count(status, nodes)), ..status.clone() })
+    });
+    summary.level() == StatusLevel::Ok
 }
 
-fn is_ready_node(object: &Object) -> bool {
-    matches!(object, Object::Node(node) if is_ready(node) && !has_blocking_fault(node))
+/// Returns the scheduler's count of the nodes. One that an upgrade hasn't reached yet sends none.
+fn node_count(status: &Cluster, nodes: &[Object]) -> ReadyCount {
+    let is_ready = |node: &Node| node.condition(READY).is_some_and(|ready| ready.status);
+    status.nodes.unwrap_or_else(|| {
+        count(nodes, |object| matches!(object, Object::Node(node) if is_ready(node)))
+    })
+}
+
+fn count(objects: &[Object], is_ready: impl Fn(&Object) -> bool) -> ReadyCount {
+    let mut count = ReadyCount::default();
+    for object in objects {
+        count.all += 1;
+        count.ready += u32::from(is_ready(object));
+    }
+    count
 }
 
 /// Whether a node is neither lost nor missing heartbeats.

@@ -380,6 +380,11 @@ fn volumes() -> Vec<Object> {
             in_sync: false,
         }),
         replication_error: "failed to replicate to node-3: No space left on device".into(),
+        replication: Some(wire::StatusSummary {
+            status: "Failing".into(),
+            level: wire::StatusLevel::Warning.into(),
+            message: "failed to replicate to node-3: No space left on device".into(),
+        }),
         reserved_bytes: 10 << 30,
         usage: Some(wire::VolumeUsage {
             size_bytes: 4 << 30,
@@ -398,6 +403,7 @@ fn volumes() -> Vec<Object> {
         directory: "db-0.data.1690000000000@1".into(),
         replica: None,
         replication_error: String::new(),
+        replication: None,
         usage: None,
         ..used.clone()
     };

@@ -86,7 +86,7 @@ impl NodeContainerService for AgentService {
         let items = samples
             .map(|(at_ms, usage)| usage_sample(at_ms, &self.machine.config.name, usage))
             .collect();
-        Ok(Response::new(GetUsageHistoryResponse { items }))
+        Ok(Response::new(GetUsageHistoryResponse { items, missing_nodes: Vec::new() }))
     }
 
     async fn list_file_changes(

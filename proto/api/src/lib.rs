@@ -8,6 +8,7 @@
 //!
 //! - [`manifest`] parses and validates manifests.
 //! - [`object`] has what all kinds of objects share, and [`wait`] evaluates their conditions.
+//! - [`summary`] sums up an object's state in a few words, for all clients alike.
 //! - [`route`] maps HTTP requests to calls, and [`access`] maps calls to the rights that they
 //!   require.
 //! - The tests of `schema` generate the OpenAPI file, the JSON Schema and the reference.
@@ -26,6 +27,7 @@ pub mod route;
 mod schema;
 pub mod size;
 pub mod spec;
+pub mod summary;
 pub mod tree;
 pub mod wait;
 

@@ -1,5 +1,5 @@
-//! Computes the conditions of workloads, tasks, nodes, migrations and checkpoints, which clients
-//! wait for.
+//! Computes the conditions of workloads, tasks, nodes, volumes, migrations and checkpoints, which
+//! clients show and wait for.
 //!
 //! Conditions are computed on every read and never written to the Raft log. Each function always
 //! returns the same kinds of condition, in the same order. A message doesn't start with its own
@@ -7,11 +7,13 @@
 
 mod node;
 mod task;
+mod volume;
 mod workload;
 
 use dray_model::{Checkpoint, CheckpointPhase, Condition, Migration, MigrationPhase};
-pub use node::{DRAINED, of_node};
+pub use node::{DRAINED, is_node_ready, of_contention, of_node};
 pub use task::of_task;
+pub use volume::of_replication;
 pub use workload::{has_succeeded, next_run_ms, of_workload};
 
 const READY: &str = "Ready";

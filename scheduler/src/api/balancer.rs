@@ -22,6 +22,7 @@ use wire::explain_request::Subject;
 use super::error::{invalid, parse_field, parse_optional, refusal_status};
 use super::kind::text;
 use super::migrations::render_blocked;
+use super::nodes::render_contention;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use crate::nodes::usage::{self, UsageDetail, with_metrics};
@@ -136,17 +137,14 @@ impl BalancerService for Api {
         _: Request<wire::ListNodeUsageRequest>,
     ) -> RpcResult<wire::ListNodeUsageResponse> {
         self.read_barrier().await?;
-        let items = with_metrics(&self.cluster, UsageDetail::Totals, node_totals).await;
-        Ok(Response::new(wire::ListNodeUsageResponse { items }))
+        Ok(Response::new(with_metrics(&self.cluster, UsageDetail::Totals, node_totals).await))
     }
 
     async fn get_usage_history(
         &self,
         request: Request<wire::GetUsageHistoryRequest>,
     ) -> RpcResult<wire::GetUsageHistoryResponse> {
-        Ok(Response::new(wire::GetUsageHistoryResponse {
-            items: self.usage_history(request.into_inner()).await?,
-        }))
+        self.usage_history(request.into_inner()).await.map(Response::new)
     }
 
     async fn explain(
@@ -170,14 +168,16 @@ impl BalancerService for Api {
     }
 }
 
-fn node_totals(state: &State, metrics: &Metrics, now_ms: u64) -> Vec<wire::UsageSample> {
-    let mut samples = Vec::new();
-    for node in state.nodes().keys() {
-        if let Some(total) = metrics.total(node, now_ms) {
-            samples.push(usage_sample(0, node, total));
+fn node_totals(state: &State, metrics: &Metrics, now_ms: u64) -> wire::ListNodeUsageResponse {
+    let mut response = wire::ListNodeUsageResponse::default();
+    for (name, node) in state.nodes() {
+        let Some(total) = metrics.total(name, now_ms) else { continue };
+        response.items.push(usage_sample(0, name, total));
+        if let Some(contention) = render_contention(node, total) {
+            response.contention.insert(name.to_string(), contention);
         }
     }
-    samples
+    response
 }
 
 fn explain_subject(

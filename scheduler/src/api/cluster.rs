@@ -1,12 +1,13 @@
 //! `ClusterService`: status, membership, backups and recovery.
 
+use dray_api::summary;
 use dray_model::NodeName;
 use dray_proto::internal::VoterStatus;
 use dray_proto::rpc::Streaming;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::trust::UnapprovedClaims;
-use dray_scheduler_core::{Op, Reply, State};
+use dray_scheduler_core::{Op, Reply, State, conditions};
 use tonic::{Request, Response, Status};
 use wire::cluster_service_server::ClusterService;
 
@@ -24,7 +25,7 @@ impl ClusterService for Api {
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> RpcResult<wire::Cluster> {
         let statuses = self.cluster.statuses().await;
         let state = self.stale_snapshot();
-        Ok(Response::new(wire::Cluster {
+        let mut cluster = wire::Cluster {
             key_number: state.trust().key_number(),
             key_rotation: rotation_blocker(&state, &statuses, self.cluster.now_ms())
                 .unwrap_or_default(),
@@ -47,7 +48,12 @@ impl ClusterService for Api {
             cluster_id: state.identity().cluster().map(|id| id.to_string()).unwrap_or_default(),
             generation: state.identity().generation(),
             hold: render_hold(&state),
-        }))
+            nodes: Some(count_nodes(&state)),
+            summary: None,
+        };
+
+        cluster.summary = Some(summary::cluster::of(&cluster));
+        Ok(Response::new(cluster))
     }
 
     async fn bootstrap_cluster(
@@ -120,6 +126,15 @@ impl ClusterService for Api {
             missing_nodes: missing_nodes.into_iter().map(Into::into).collect(),
         }))
     }
+}
+
+fn count_nodes(state: &State) -> wire::ReadyCount {
+    let mut count = wire::ReadyCount::default();
+    for node in state.nodes().values() {
+        count.all += 1;
+        count.ready += u32::from(conditions::is_node_ready(state, node));
+    }
+    count
 }
 
 fn render_hold(state: &State) -> Option<wire::ClusterHold> {

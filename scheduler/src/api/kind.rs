@@ -288,7 +288,7 @@ pub(super) fn render_conditions(conditions: Vec<Condition>) -> Vec<wire::Conditi
     conditions.into_iter().map(render_condition).collect()
 }
 
-fn render_condition(condition: Condition) -> wire::Condition {
+pub(super) fn render_condition(condition: Condition) -> wire::Condition {
     let Condition { kind, status, failed, reason, message } = condition;
     wire::Condition { r#type: kind.into(), status, failed, reason: reason.into(), message }
 }

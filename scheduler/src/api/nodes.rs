@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dray_api::Object;
+use dray_api::{Object, summary};
 use dray_model::Node;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::spec::Labels;
+use dray_model::usage::TaskUsage;
 use dray_model::validate::{is_label_key, label_violations};
 use dray_proto::internal::ConnectionsRequest;
 use dray_proto::time::WireTime as _;
@@ -21,7 +22,9 @@ use tonic::{Request, Response, Status};
 use wire::node_service_server::NodeService;
 
 use super::error::{check_violations, invalid, refusal_status, relayed};
-use super::kind::{Field, Kind, View, created, if_match, reads, render_conditions, spelled};
+use super::kind::{
+    Field, Kind, View, created, if_match, reads, render_condition, render_conditions, spelled,
+};
 use super::migrations::render_blocked;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
@@ -257,7 +260,7 @@ impl Kind for wire::Node {
 
     fn render(View { state, .. }: &mut View<'_>, node: &Node) -> wire::Node {
         let usage = state.usage(&node.name);
-        wire::Node {
+        let mut rendered = wire::Node {
             metadata: created(node.registered_ms),
             liveness: wire::Liveness::from(node.liveness).into(),
             since: from_ms(node.since_ms),
@@ -272,14 +275,19 @@ impl Kind for wire::Node {
             tasks: u32::try_from(usage.tasks.len()).unwrap_or(u32::MAX),
             capacity: Some(node.info.capacity.into()),
             reserved: Some(usage.reserved.amounts.into()),
-            // `enrich` adds this, from the metrics.
+            // `enrich` adds these two, from the metrics.
             used: None,
+            contention: None,
             counted_reserved: usage.counted.clone(),
             peer_address: node.info.peer_address.to_string(),
             underlay_ip: node.info.underlay_ip.to_string(),
             overlay_ip: node.overlay_ip.to_string(),
             capabilities: Some(node.info.capabilities.clone().into()),
-        }
+            summary: None,
+        };
+
+        rendered.summary = Some(summary::node::of(&rendered));
+        rendered
     }
 
     fn not_found(node: NodeName) -> Status {
@@ -296,10 +304,16 @@ impl Kind for wire::Node {
     }
 
     async fn enrich(api: &Api, nodes: &mut [wire::Node]) {
-        let added = with_metrics(&api.cluster, UsageDetail::Totals, |_, metrics, now_ms| {
+        let added = with_metrics(&api.cluster, UsageDetail::Totals, |state, metrics, now_ms| {
             for node in nodes {
-                let total = node.name().parse().ok().and_then(|name| metrics.total(&name, now_ms));
-                node.used = total.map(|total| wire::ResourceAmounts {
+                let Some(record) = node.name().parse().ok().and_then(|name| state.node(&name))
+                else {
+                    continue;
+                };
+                let Some(total) = metrics.total(&record.name, now_ms) else { continue };
+
+                node.contention = render_contention(record, total);
+                node.used = Some(wire::ResourceAmounts {
                     cpu_millis: total.cpu_millis,
                     memory_bytes: total.working_set_bytes,
                     ..Default::default()
@@ -309,4 +323,10 @@ impl Kind for wire::Node {
 
         added.await;
     }
+}
+
+/// Sums up a node's measured usage, if it is close to the node's capacity.
+pub(super) fn render_contention(node: &Node, used: TaskUsage) -> Option<wire::StatusSummary> {
+    let condition = conditions::of_contention(node, used)?;
+    Some(summary::of_condition(render_condition(condition)))
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dray_api::summary;
 use dray_api::wait::READY;
 use dray_model::ids::TaskId;
 use dray_model::spec::{Container, Labels};
@@ -100,7 +101,7 @@ impl Kind for wire::Task {
             message = format!("waiting for image {}", image.reference);
         }
 
-        wire::Task {
+        let mut rendered = wire::Task {
             metadata: created(task.created_ms),
             workload: task.id.workload.to_string(),
             slot: task.id.slot,
@@ -133,7 +134,11 @@ impl Kind for wire::Task {
             restoring_from: text(task.restore.as_ref()),
             suspended_by: text(task.suspended.as_ref()),
             preempted_by: text(task.preempted_by.as_ref()),
-        }
+            summary: None,
+        };
+
+        rendered.summary = Some(summary::task::of(&rendered));
+        rendered
     }
 
     fn not_found(task: TaskId) -> Status {

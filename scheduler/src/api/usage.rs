@@ -7,7 +7,7 @@ use dray_model::{NodeName, Task, TaskId};
 use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::get_usage_history_request::Subject;
-use dray_proto::v1::{GetUsageHistoryRequest, UsageSample};
+use dray_proto::v1::{GetUsageHistoryRequest, GetUsageHistoryResponse, UsageSample};
 use dray_scheduler_core::State;
 use futures::future::join_all;
 use tonic::Status;
@@ -23,12 +23,12 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 const MIGRATIONS_MAX: usize = 16;
 
 impl Api {
-    /// Returns the usage samples of a node or a task, oldest first. Omits the nodes that don't
+    /// Returns the usage samples of a node or a task, oldest first. Names the nodes that don't
     /// respond, and fails only if none does.
     pub(super) async fn usage_history(
         &self,
         request: GetUsageHistoryRequest,
-    ) -> Result<Vec<UsageSample>, Status> {
+    ) -> Result<GetUsageHistoryResponse, Status> {
         let state = self.snapshot().await?;
         let (nodes, since_ms) = match required(request.subject.as_ref(), "subject")? {
             Subject::Node(name) => (BTreeSet::from([parse_field(name, "node")?]), 0),
@@ -50,12 +50,15 @@ impl Api {
             return Err(status.clone());
         }
 
+        let failed = nodes.iter().zip(&responses).filter(|(_, response)| response.is_err());
+        let missing_nodes = failed.map(|(node, _)| node.to_string()).collect();
+
         let mut samples: Vec<UsageSample> =
             responses.into_iter().filter_map(Result::ok).flatten().collect();
         samples.retain(|sample| sample.at.ms() >= since_ms);
         samples.sort_by_key(|sample| sample.at.ms());
 
-        Ok(samples)
+        Ok(GetUsageHistoryResponse { items: samples, missing_nodes })
     }
 
     async fn history_on(

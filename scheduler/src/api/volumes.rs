@@ -13,7 +13,7 @@ use dray_proto::time::from_ms;
 use dray_proto::{internal, v1 as wire};
 use dray_scheduler_core::hash::digest;
 use dray_scheduler_core::volume_replication::VolumeGroup;
-use dray_scheduler_core::{Change, Op, Refusal, State};
+use dray_scheduler_core::{Change, Op, Refusal, State, conditions};
 use futures::StreamExt;
 use futures::future::join_all;
 use imbl::OrdMap;
@@ -22,7 +22,7 @@ use wire::import_volume_request::Message;
 use wire::volume_service_server::VolumeService;
 
 use super::error::{invalid, missing, parse_field, refusal_status, relayed};
-use super::kind::{Field, Kind, View, created, if_match, reads, text};
+use super::kind::{Field, Kind, View, created, if_match, reads, render_condition, text};
 use super::stream::{ResponseStream, prefix_errors_with_node};
 use super::volume_import::{Import, parse_selection};
 use super::{Api, WriteOptions};
@@ -267,6 +267,13 @@ impl Kind for wire::Volume {
                 Change::Task(task) => {
                     touched.extend(state.volumes().of_slot(task).map(|volume| volume.id.clone()))
                 }
+                // A volume's replication stops while either of its nodes doesn't respond.
+                Change::Node(node) => {
+                    let all = state.volumes().records().values();
+                    let there =
+                        all.filter(|volume| volume.reserving_nodes().any(|one| one == node));
+                    touched.extend(there.map(|volume| volume.id.clone()))
+                }
                 _ => {}
             }
         }
@@ -285,6 +292,8 @@ impl Kind for wire::Volume {
             retired_replica: volume.retired_replica.as_ref().map(render_replica),
             bases: volume.bases.iter().map(render_base).collect(),
             replication_error: text(volume.replication_error.as_ref()),
+            replication: conditions::of_replication(view.state, volume)
+                .map(|condition| dray_api::summary::of_condition(render_condition(condition))),
             usage: None,
             destination: text(volume.destination.as_ref()),
             project: text(volume.project.as_ref()),

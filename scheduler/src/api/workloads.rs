@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dray_api::manifest::Definition;
+use dray_api::summary;
 use dray_api::wait::{READY, judge_revision, last_release};
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
@@ -76,7 +77,10 @@ impl WorkloadService for Api {
             op,
         );
         let mut deleted = deleted.await?;
-        deleted.get_mut().status.get_or_insert_default().deleting = true;
+        let workload = deleted.get_mut();
+        workload.status.get_or_insert_default().deleting = true;
+        let summary = summary::workload::of(workload);
+        workload.status.get_or_insert_default().summary = Some(summary);
 
         Ok(deleted)
     }
@@ -164,21 +168,35 @@ impl Kind for wire::Workload {
         Change::Workload(name.clone())
     }
 
-    fn affected(_: &State, changes: &BTreeSet<&Change>) -> BTreeSet<WorkloadName> {
-        let touched = changes.iter().filter_map(|change| match change {
-            Change::Workload(name) => Some(name.clone()),
-            Change::Task(task) => Some(task.workload.clone()),
-            _ => None,
-        });
-        touched.collect()
+    fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<WorkloadName> {
+        let mut touched = BTreeSet::new();
+        for change in changes {
+            match change {
+                Change::Workload(name) => drop(touched.insert(name.clone())),
+                Change::Task(task) => drop(touched.insert(task.workload.clone())),
+                // A task is ready only while its node responds.
+                Change::Node(node) => {
+                    touched.extend(state.tasks_on(node).map(|task| task.id.workload.clone()))
+                }
+                _ => {}
+            }
+        }
+        touched
     }
 
     fn render(view: &mut View<'_>, workload: &Arc<Workload>) -> wire::Workload {
-        wire::Workload {
+        let mut rendered = wire::Workload {
             metadata: created(workload.created_ms),
             spec: Some(dray_api::spec::write(workload.spec.clone())),
             status: Some(render_status(view, workload)),
-        }
+        };
+
+        let summary = summary::workload::of(&rendered);
+        let tasks = summary::workload::tasks(&rendered);
+        let status = rendered.status.get_or_insert_default();
+        status.summary = Some(summary);
+        status.tasks = Some(tasks);
+        rendered
     }
 
     fn not_found(name: WorkloadName) -> Status {
@@ -225,6 +243,8 @@ fn render_status(
         revisions: workload.revisions.iter().map(render_revision).collect(),
         runs: workload.runs.iter().map(render_run).collect(),
         next_run_at: from_ms(conditions::next_run_ms(workload).unwrap_or_default()),
+        summary: None,
+        tasks: None,
     }
 }
 

@@ -648,6 +648,10 @@ items:
     usedInodes: 1000
     freeInodes: 0
   bases: []
+  replication:
+    status: Failing
+    level: warning
+    message: "failed to replicate to node-3: No space left on device"
 - apiVersion: dray/v1
   kind: Volume
   metadata:

@@ -2,15 +2,18 @@
 
 use dray_model::ids::NodeName;
 use dray_model::node_probe::{NodeProbe, PROBE_FAILED};
+use dray_model::usage::{SATURATION_THRESHOLD, TaskUsage};
 use dray_model::{Condition, Migration, Node, TaskPhase};
 
 use super::READY;
+use crate::load::COST_KNEE;
 use crate::outcome::BlockedTask;
 use crate::place::waiting::silent_reason;
 use crate::place::{ClusterSnapshot, DrainPlan, plan_drain};
 use crate::state::State;
 
 pub const DRAINED: &str = "Drained";
+const HEADROOM: &str = "Headroom";
 
 /// Number of blocked tasks that the message of a failed drain names. Few, so that the message stays
 /// readable.
@@ -21,6 +24,30 @@ const BLOCKED_TASKS_NAMED: usize = 5;
 pub fn of_node(state: &State, node: &Node) -> Vec<Condition> {
     let probes = NodeProbe::CONDITIONS.map(|kind| probed(state, node, kind));
     [ready(state, node), drained(state, node)].into_iter().chain(probes).collect()
+}
+
+/// Whether a node's condition `Ready` is true.
+pub fn is_node_ready(state: &State, node: &Node) -> bool {
+    ready(state, node).status
+}
+
+/// Returns the false condition `Headroom` if a node uses most of its CPU or memory, and otherwise
+/// `None`.
+pub fn of_contention(node: &Node, used: TaskUsage) -> Option<Condition> {
+    let capacity = node.info.capacity;
+    let cpu = used.cpu_millis as f32 / capacity.cpu_millis.max(1) as f32;
+    let memory = used.working_set_bytes as f32 / capacity.memory_bytes.max(1) as f32;
+    let (share, resource) = if cpu > memory { (cpu, "CPU") } else { (memory, "memory") };
+    if share < COST_KNEE {
+        return None;
+    }
+
+    let message = format!("{:.0}% of the node's {resource} is in use", share * 100.0);
+    Some(if share < SATURATION_THRESHOLD {
+        Condition::unmet(HEADROOM, "Contended", message)
+    } else {
+        Condition::failed(HEADROOM, "Saturated", message)
+    })
 }
 
 fn probed(state: &State, node: &Node, kind: &'static str) -> Condition {

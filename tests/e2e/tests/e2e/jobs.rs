@@ -53,7 +53,7 @@ fn node_loss_does_not_rerun_succeeded_tasks() -> Result<()> {
 
         wait::until_ok("the job to succeed", FAILOVER_TIMEOUT + WAIT_TIMEOUT, || {
             let jobs = cluster.ctl(&["get", "workload", "sums", "--no-headers"])?;
-            ensure!(jobs.contains("job,succeeded") && jobs.contains("2/2"), "{jobs}");
+            ensure!(jobs.contains("Succeeded") && jobs.contains("2/2"), "{jobs}");
             Ok(())
         })?;
 
@@ -104,7 +104,7 @@ fn campaign_completed_job_keeps_its_output_after_a_power_loss() -> Result<()> {
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        image:";
         let script = "cat /data/output; echo survived > /data/output";
         cluster.apply(&job("report", 1, script).replace("image:", volumes))?;
-        cluster.wait_for_output(&["get", "workload", "report"], "job,succeeded")?;
+        cluster.wait_for_output(&["get", "workload", "report"], "Succeeded")?;
 
         let node = cluster.task("report-0")?.node;
         cluster.cut_power(&node)?;
