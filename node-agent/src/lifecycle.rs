@@ -4,6 +4,7 @@ mod bundle;
 mod check;
 mod completion;
 mod cpu_baseline;
+mod image_volumes;
 mod lease;
 mod multi_container;
 mod network;

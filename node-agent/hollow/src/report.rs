@@ -69,6 +69,7 @@ impl Reported {
             digest: image.digest.clone(),
             size_bytes: 1,
             removed: image.unused,
+            volumes: Vec::new(),
         };
         changed.map(report).collect()
     }

@@ -13,7 +13,7 @@ use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::resources::ResourceAmounts;
 use dray_model::sandbox::IoLimits;
-use dray_model::spec::{Container, HostPath, Resources};
+use dray_model::spec::{Container, HostPath, Resources, Template};
 use dray_network::address::host_end_name;
 use dray_runtime::{
     Bundle, CgroupLimits, ContainerRole, CpuQuota, LogLimits, Mount, SeedContent, SeedFile,
@@ -21,6 +21,7 @@ use dray_runtime::{
 };
 
 use super::Lifecycle;
+use super::image_volumes::without_unusable;
 use super::sandbox::{add_sandbox, id_map, resolve_seed_paths};
 use crate::instance::{
     InstanceContainer, VolumeContents, cpu_shares, ensure_boot_id_file, fill_volumes,
@@ -80,7 +81,11 @@ fn build_blocking(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     let BundleInputs { member, task, layers, volume_contents, root_id, secrets, fetched_secrets } =
         inputs;
     let id = &member.instance;
-    let container = task.template.container();
+    let image_files = ImageFiles::new(&layers);
+    let container = &without_unusable(task.template.container(), image_files);
+    let template =
+        Template { containers: vec![container.clone()], ..Template::clone(&task.template) };
+    let task = TaskAssignment { template: template.into(), ..task };
 
     let image = image_config(machine, task.image.as_ref())?;
     let user = effective_user(container, &image);
@@ -97,7 +102,6 @@ fn build_blocking(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     let init_binary =
         if container.init { Some(add_init(&mut spec_overrides, volume_contents)?) } else { None };
 
-    let image_files = ImageFiles::new(&layers);
     // Fill new volumes from the image. Skip that for volumes that other containers are using, or
     // that are still arriving from another node, because those must not be written to.
     if volume_contents == VolumeContents::Local {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use dray_image::{ImageConfig, ImageFiles};
+use dray_model::image_volumes::mountable_paths;
 use dray_model::signal::signal_number;
 use dray_model::spec::Container;
 use dray_proto::internal::{CheckContainerResponse, FieldViolation};
@@ -24,9 +25,8 @@ use crate::machine::Machine;
 
 /// How much of a script the kernel reads to find its interpreter (execve(2)).
 const SCRIPT_HEAD_BYTES: u64 = 256;
-/// Maximum number of a container image's `VOLUME` entries that are checked for a missing mount.
-/// Bounds the warnings for one image. Real ones have a few.
-const MAX_CHECKED_VOLUMES: usize = 16;
+/// Bounds the warnings for one image.
+const VOLUME_WARNINGS_MAX: usize = 16;
 
 /// Checks a container spec against its image, which must be present on this node.
 pub(crate) fn check(
@@ -134,14 +134,17 @@ fn unmapped_id_warning(
 /// Warns of the image's settings that won't have their usual effect.
 fn image_warnings(image: &ImageConfig, root: &RootView<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
-    for dir in image.volumes.iter().take(MAX_CHECKED_VOLUMES) {
-        let lacks_mount = root.resolve_in_image(dir.as_ref()).is_some();
-        if lacks_mount {
-            warnings.push(format!(
-                "the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount \
-                 a volume or a tmpfs there"
-            ));
-        }
+    let with_volume = mountable_paths(&image.volumes);
+    let lacks_mount = |dir: &&String| {
+        let dir = Path::new("/").join(dir);
+        !with_volume.iter().any(|volume| dir.starts_with(volume))
+            && root.resolve_in_image(&dir).is_some()
+    };
+    for dir in image.volumes.iter().filter(lacks_mount).take(VOLUME_WARNINGS_MAX) {
+        warnings.push(format!(
+            "the image's VOLUME {dir:?} gets no volume of its own, so its files go with the \
+             container: mount a volume where it has data"
+        ));
     }
 
     if let Some(name) = &image.stop_signal

@@ -6,6 +6,7 @@ use std::io::{Error, Read, Seek};
 
 use anyhow::{Context as _, Result, ensure};
 use dray_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
+use dray_model::image_volumes::mountable_paths;
 use dray_proto::internal::{StoredImage, StoredImages};
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::ImportImageRequest;
@@ -64,6 +65,7 @@ pub(super) fn describe(ImportedImage { reference, image }: &ImportedImage) -> St
         digest: image.manifest.to_string(),
         size_bytes: image.size_bytes(),
         unpacked_bytes: 0,
+        volumes: mountable_paths(&image.config.volumes),
     }
 }
 

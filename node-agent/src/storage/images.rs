@@ -213,11 +213,13 @@ pub(crate) async fn report_stored_images(images: &Images) {
 fn list(machine: &Machine) -> Result<BTreeMap<String, ImageReport>> {
     let mut kept = BTreeMap::new();
     for (reference, digest) in machine.images.list()? {
+        let image = machine.images.image(&digest)?;
         let report = ImageReport {
             reference: reference.to_string(),
             digest: digest.to_string(),
-            size_bytes: machine.images.image(&digest)?.size_bytes(),
+            size_bytes: image.size_bytes(),
             removed: false,
+            volumes: dray_model::image_volumes::mountable_paths(&image.config.volumes),
         };
         kept.insert(reference.pinned(&digest).to_string(), report);
     }
@@ -257,6 +259,7 @@ fn report_missing(images: &Images, reference: &ImageReference, digest: &Digest) 
         digest: digest.to_string(),
         size_bytes: 0,
         removed: true,
+        volumes: Vec::new(),
     };
     images.stored.send_if_modified(|stored| {
         !stored.contains_key(&key) && stored.insert(key, report).is_none()

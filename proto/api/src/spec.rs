@@ -197,6 +197,7 @@ structs! {
         reserve,
         from_image,
         read_only,
+        ; anonymous
     }
     HostPath { path, mount_path, read_only, }
     Tmpfs { mount_path, size, }

@@ -498,6 +498,9 @@ pub struct ImageReport {
     pub size_bytes: u64,
     /// Whether the node no longer has the container image.
     pub removed: bool,
+    /// The image's [`crate::image_volumes::mountable_paths`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 /// A node's report about a checkpoint.

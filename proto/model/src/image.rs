@@ -37,6 +37,9 @@ pub struct Image {
     pub imported_ms: u64,
     /// Set if a namespace's operator had the image pulled.
     pub charge: Option<ImageCharge>,
+    /// The image's [`crate::image_volumes::mountable_paths`]. Empty before cluster version 2.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 /// What an image counts against a namespace's `maxArtifactSize`.

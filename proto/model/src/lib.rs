@@ -24,6 +24,7 @@ pub mod floating_ip;
 pub mod health;
 pub mod ids;
 pub mod image;
+pub mod image_volumes;
 pub mod ingress;
 pub mod installed;
 pub mod job;

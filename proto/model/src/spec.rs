@@ -222,7 +222,7 @@ impl WorkloadSpec {
         if self.kind == WorkloadKind::Daemon {
             return NodeLossPolicy::Wait;
         }
-        let waits = self.template.has_volumes() && self.template.replication().is_none();
+        let waits = self.has_lasting_volumes() && self.template.replication().is_none();
         let unless_chosen = if waits { NodeLossPolicy::Wait } else { NodeLossPolicy::Restart };
         self.on_node_loss.unwrap_or(unless_chosen)
     }
@@ -233,7 +233,7 @@ impl WorkloadSpec {
     /// the writes during a longer lease would exceed.
     pub fn lease_ms(&self) -> u64 {
         let is_scaled = self.kind == WorkloadKind::Service && self.replicas > 1;
-        let is_urgent = (is_scaled && !self.template.has_volumes()) || self.has_max_lag();
+        let is_urgent = (is_scaled && !self.has_lasting_volumes()) || self.has_max_lag();
         let lease = self.lease.unwrap_or(if is_urgent { Duration::ZERO } else { DEFAULT_LEASE });
 
         u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)
@@ -529,6 +529,10 @@ pub struct VolumeMount {
     /// Whether this container may only read the volume.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub read_only: bool,
+    /// Whether the scheduler has added the mount for a `VOLUME` of the image; see
+    /// [`crate::image_volumes`].
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub anonymous: bool,
 }
 
 impl VolumeMount {

@@ -340,11 +340,9 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
 
     check_resources(&mut found.within("resources"), container);
     for (i, volume) in container.volumes.iter().enumerate() {
-        check_volume(
-            &mut found.within(format_args!("volumes[{i}]")),
-            volume,
-            &container.volumes[..i],
-        );
+        // Other mounts may be inside an anonymous one.
+        let earlier = if volume.anonymous { &[] } else { &container.volumes[..i] };
+        check_volume(&mut found.within(format_args!("volumes[{i}]")), volume, earlier);
     }
 
     check_host_paths(found, container);
@@ -426,7 +424,8 @@ fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, earlier: &[Vol
 }
 
 fn check_host_paths(found: &mut Violations<'_>, container: &Container) {
-    let mut mounted: Vec<_> = container.volumes.iter().map(|volume| &volume.mount_path).collect();
+    let mut mounted: Vec<_> =
+        container.declared_volumes().iter().map(|volume| &volume.mount_path).collect();
     for (i, wanted) in container.host_paths.iter().enumerate() {
         let mut found = found.within(format_args!("hostPaths[{i}]"));
         found.check_mount_path("path", &wanted.path);
@@ -441,7 +440,7 @@ fn check_host_paths(found: &mut Violations<'_>, container: &Container) {
 /// Paths that the container runtime mounts itself.
 const RESERVED_PATHS: [&str; 3] = ["/proc", "/sys", "/dev"];
 
-fn mount_path_problem(path: &str) -> Option<String> {
+pub(crate) fn mount_path_problem(path: &str) -> Option<String> {
     let Some(below) = path.strip_prefix('/') else {
         return Some(format!("{path:?} is not an absolute path"));
     };

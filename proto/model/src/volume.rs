@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Epoch, IdError, MigrationId, NodeName, TaskId, is_label};
 use crate::text::string_conversions;
+use crate::{Task, Workload};
 
 /// A volume's id, `<task>/<name>`, such as `db-0/data`. A detached volume, which its task no longer
 /// uses, has a numeric suffix: `db-0/data.1`.
@@ -217,6 +218,9 @@ pub struct Volume {
     /// The Compose project of the workload that has, or last had, the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
+    /// Whether the volume is deleted with its task; see [`crate::image_volumes`].
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub ephemeral: bool,
 }
 
 impl Volume {
@@ -243,7 +247,16 @@ impl Volume {
             reserved_bytes: size_bytes,
             destination: None,
             project: None,
+            ephemeral: false,
         }
+    }
+
+    /// Whether the volume is ephemeral, and its task won't use it when it starts again: the task
+    /// then belongs to another run of its job, or has no such mount.
+    pub fn is_obsolete(&self, task: &Task, workload: &Workload) -> bool {
+        let is_next_run = workload.spec.kind.is_job() && task.revision != workload.revision;
+        let is_mounted = workload.spec.template.volumes().any(|mount| mount.name == self.id.name);
+        self.ephemeral && (is_next_run || !is_mounted)
     }
 
     /// The volume's current replica and the retired one that it is replacing, if they exist.

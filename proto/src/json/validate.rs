@@ -210,6 +210,10 @@ fn bound_report(report: &mut Report) {
         bound_task_report(task);
     }
 
+    for image in &mut report.images {
+        image.volumes = dray_model::image_volumes::mountable_paths(&image.volumes);
+    }
+
     for migration in &mut report.migrations {
         migration.stats.bound();
         if let Milestone::Failed { failure } = &mut migration.milestone {

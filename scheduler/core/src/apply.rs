@@ -20,6 +20,7 @@ mod daemons;
 mod draining;
 mod failover;
 mod hold;
+mod image_volumes;
 mod images;
 mod jobs;
 mod maintenance;
@@ -65,6 +66,7 @@ use crate::outcome::{Change, OpResult, Outcome, Reply};
 use crate::place::TargetSelection;
 use crate::refusal::Refusal;
 use crate::state::{AppliedRequest, State};
+use crate::version::ClusterVersion;
 
 /// Applies the command in the Raft log entry at `index` to the replicated state.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
@@ -116,6 +118,13 @@ pub fn drop_foreign(state: &State, op: &mut Op) {
         state.migration(report.migration).is_some_and(|m| m.source == *node || m.target == *node)
     });
     images.retain(|report| images::key(state, report).is_some());
+
+    // Agents report everything again once the version has risen.
+    if state.cluster_version() < ClusterVersion::V2 {
+        for image in images {
+            image.volumes.clear();
+        }
+    }
 }
 
 /// Applies a Raft log entry without a command, such as the no-op that Raft appends at the start of

@@ -200,11 +200,11 @@ fn newest_checkpoint_or_image<'a>(
 /// checkpoint.
 pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkpoint> {
     let workload = state.workload(&task.id.workload).filter(|workload| !workload.deleting)?;
-    let template = &workload.spec.template;
+    let spec = &workload.spec;
     let has_ended = matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped);
     // The node retries an interrupted restore on its own.
     let was_cut_off = task.desired == DesiredState::Run && !has_ended && task.restore.is_none();
-    let goes_back = workload.spec.node_loss() == NodeLossPolicy::Restore && !template.has_volumes();
+    let goes_back = spec.node_loss() == NodeLossPolicy::Restore && !spec.has_lasting_volumes();
     if !was_cut_off || !goes_back || state.is_fenced(task) {
         return None;
     }

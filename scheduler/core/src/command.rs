@@ -521,6 +521,9 @@ pub struct ImportedImage {
     pub size_bytes: u64,
     /// Set if a namespace's operator had the image pulled.
     pub charge: Option<ImageCharge>,
+    /// The image's [`dray_model::image_volumes::mountable_paths`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 /// A change to the rolling maintenance. Those with an `attempt` are the leader's, and are refused

@@ -320,7 +320,14 @@ mod tests {
 
         run(
             &mut state,
-            Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, charge: None }),
+            Op::ImportImage(ImportedImage {
+                node,
+                reference,
+                digest,
+                size_bytes: 1,
+                charge: None,
+                volumes: Vec::new(),
+            }),
         )
         .unwrap();
 

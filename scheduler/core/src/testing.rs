@@ -80,6 +80,7 @@ pub(crate) fn import_image(state: &mut State) {
         digest: "sha256:a".into(),
         size_bytes: 1,
         charge: None,
+        volumes: Vec::new(),
     };
     run(state, Op::ImportImage(image)).unwrap();
 }

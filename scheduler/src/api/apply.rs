@@ -443,9 +443,9 @@ fn replies_by_item(reply: Reply, order: Vec<usize>) -> Result<Vec<Reply>, Status
 /// Whether applying a workload may have a node pull an image, or check a container or a port.
 fn needs_nodes(state: &State, workload: &CheckedWorkload) -> bool {
     let containers = &workload.spec.template.containers;
-    let is_unchanged = state
-        .workload(&workload.name)
-        .is_some_and(|old| old.spec.template.containers == *containers);
+    let is_unchanged = state.workload(&workload.name).is_some_and(|old| {
+        old.spec.template.clone().without_image_volumes().containers == *containers
+    });
 
     !is_unchanged || containers.iter().any(|container| needs_pull(state, container))
 }

@@ -121,9 +121,9 @@ fn prepare_check(
     name: &WorkloadName,
     container: &Container,
 ) -> Option<ContainerCheck> {
-    let is_unchanged = state
-        .workload(name)
-        .is_some_and(|workload| workload.spec.template.containers.contains(container));
+    let is_unchanged = state.workload(name).is_some_and(|workload| {
+        workload.spec.template.clone().without_image_volumes().containers.contains(container)
+    });
     if is_unchanged {
         return None;
     }

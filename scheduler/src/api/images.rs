@@ -9,12 +9,14 @@ use dray_host::clock::unix_ms;
 use dray_model::Node;
 use dray_model::ids::NodeName;
 use dray_model::image::{Image, ImageCharge, PullPolicy, ReferenceParts, normalized};
+use dray_model::image_volumes::mountable_paths;
 use dray_model::spec::Template;
 use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::json::check_image_name;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1 as wire;
+use dray_scheduler_core::ClusterVersion;
 use dray_scheduler_core::command::ImportedImage;
 use dray_scheduler_core::{Change, Command, Op, Refusal, State, apply};
 use imbl::OrdMap;
@@ -216,8 +218,8 @@ impl Api {
             return Err(no_node(format!("no ready node has image {reference}")));
         }
 
-        let Image { reference, digest, size_bytes, .. } = image.clone();
-        Ok((StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 }, agents))
+        let Image { reference, digest, size_bytes, volumes, .. } = image.clone();
+        Ok((StoredImage { reference, digest, size_bytes, unpacked_bytes: 0, volumes }, agents))
     }
 
     /// Returns gRPC clients for the container image service of the first `NODES_TRIED_MAX` of
@@ -261,6 +263,10 @@ impl Api {
     ) -> Result<wire::Image, Status> {
         check_image_name(&image.reference, &image.digest)?;
 
+        // Agents report the volumes again once the version has risen.
+        let has_volumes = self.stale_snapshot().cluster_version() >= ClusterVersion::V2;
+        let volumes = if has_volumes { mountable_paths(&image.volumes) } else { Vec::new() };
+
         let bytes = image.size_bytes.saturating_add(image.unpacked_bytes);
         let op = Op::ImportImage(ImportedImage {
             node,
@@ -268,6 +274,7 @@ impl Api {
             digest: image.digest.clone(),
             size_bytes: image.size_bytes,
             charge: pulled_for.map(|namespace| ImageCharge { namespace, bytes }),
+            volumes,
         });
         let (state, _) = self.write(op, WriteOptions::default()).await?;
         Ok(self.find(&state, &image.reference).unwrap_or_else(|| unrecorded(image)))
@@ -387,6 +394,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
             digest,
             size_bytes: 0,
             charge: None,
+            volumes: Vec::new(),
         });
         let next_index = state.applied() + 1;
         apply(state, next_index, &Command::new(unix_ms(), op));

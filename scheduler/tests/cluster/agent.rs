@@ -189,6 +189,7 @@ async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
         digest,
         size_bytes: 1,
         charge: None,
+        volumes: Vec::new(),
     });
     propose(lab, leader, op).await;
 }

@@ -74,6 +74,7 @@ async fn node_reports_cannot_bloat_state() {
         digest: "sha256:a".into(),
         size_bytes: 0,
         removed: false,
+        volumes: Vec::new(),
     };
 
     let images = (0..10_000).map(image).collect();

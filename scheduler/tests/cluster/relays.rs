@@ -248,7 +248,7 @@ impl PeerService for FakePeer {
             reference: format!("size:{size}"),
             digest,
             size_bytes: 7,
-            unpacked_bytes: 0,
+            ..Default::default()
         };
         Ok(Response::new(internal::StoredImages { images: vec![image] }))
     }

@@ -100,6 +100,7 @@ async fn new_session_supersedes_old_one() {
         digest: "sha256:a".into(),
         size_bytes: 1,
         removed: false,
+        volumes: Vec::new(),
     };
     second.send(AgentMessage::Report(Report { images: vec![image], ..Report::default() })).await;
     assert_eq!(second.heartbeat(2).await.unwrap_err().code(), Code::InvalidArgument);

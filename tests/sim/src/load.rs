@@ -91,6 +91,7 @@ impl ClusterModel {
                 digest: "sha256:1".into(),
                 size_bytes: 1,
                 charge: None,
+                volumes: Vec::new(),
             }));
         }
     }

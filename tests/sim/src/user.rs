@@ -116,6 +116,7 @@ impl User {
                     digest,
                     size_bytes: 1,
                     charge: None,
+                    volumes: Vec::new(),
                 }),
                 fabric,
             );

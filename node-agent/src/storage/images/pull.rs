@@ -76,6 +76,7 @@ pub(crate) async fn pull(
         digest: image.manifest.to_string(),
         size_bytes: image.size_bytes(),
         unpacked_bytes: unpacked_bytes(images, &image)?,
+        volumes: dray_model::image_volumes::mountable_paths(&image.config.volumes),
     })
 }
 

@@ -110,7 +110,7 @@ pub(crate) async fn push(
 
     let reference = request.reference.clone();
     let digest = image.platform_manifest_digest().to_string();
-    Ok(wire::StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 })
+    Ok(wire::StoredImage { reference, digest, size_bytes, ..Default::default() })
 }
 
 async fn upload_blob(

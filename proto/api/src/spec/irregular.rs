@@ -45,7 +45,8 @@ impl Message for Template {
         })
     }
 
-    fn write(self) -> wire::Template {
+    fn write(mut self) -> wire::Template {
+        self = self.without_image_volumes();
         let (init, others): (Vec<_>, Vec<_>) =
             self.containers.into_iter().partition(|one| one.is_init);
         wire::Template {

@@ -105,6 +105,7 @@ fn container() -> spec::Container {
             replication_interval: Duration::from_secs(10),
             max_lag: Some(Duration::from_secs(120)),
             reserve: Some(MemoryBytes(16 << 20)),
+            anonymous: false,
         }],
         host_paths: vec![spec::HostPath {
             path: "/srv/photos".into(),

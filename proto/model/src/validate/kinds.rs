@@ -63,7 +63,7 @@ fn check_disruptions(found: &mut Violations<'_>, spec: &WorkloadSpec) {
         found.check(spec.kind == WorkloadKind::Service, "update.order", problem);
         let problem = "`startFirst` is not allowed with volumes, which the old task must release \
                        first: use `stopFirst`";
-        found.check(!spec.template.has_volumes(), "update.order", problem);
+        found.check(!spec.template.has_declared_volumes(), "update.order", problem);
     } else if spec.max_unavailable == Some(0) && !spec.kind.is_job() {
         let problem = "0 would prevent any task from being replaced: use 1, or `update: { order: \
                        startFirst }`";

@@ -30,7 +30,7 @@ pub(super) fn check_lengths(found: &mut Violations<'_>, template: &Template) {
     }
 
     for (i, container) in template.containers.iter().enumerate() {
-        let mounts = container.volumes.len() + container.host_paths.len();
+        let mounts = container.declared_volumes().len() + container.host_paths.len();
         if mounts > MOUNTS_MAX {
             let problem = format_args!(
                 "has {mounts} volumes and host paths, but the fixed limit is {MOUNTS_MAX}"

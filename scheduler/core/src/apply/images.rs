@@ -24,6 +24,9 @@ pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
     let name_with_digest = image::pinned(reference, digest);
     let known = state.image(&name_with_digest);
     let charge = known.map_or(&imported.charge, |image| &image.charge).clone();
+    // An agent of release 1.0 reports none.
+    let known_volumes = known.map(|image| &image.volumes).filter(|paths| !paths.is_empty());
+    let volumes = known_volumes.unwrap_or(&imported.volumes).clone();
     let mut holders = known.map(|image| image.holders.clone()).unwrap_or_default();
     holders.insert(node.clone());
 
@@ -35,6 +38,7 @@ pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
         digest: digest.to_owned(),
         size_bytes: imported.size_bytes,
         charge,
+        volumes,
         holders,
         imported_ms: state.clock_ms(),
     });
@@ -68,9 +72,8 @@ fn untag(state: &mut State, reference: &str) {
 pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &ImageReport) {
     if let Some(key) = key(state, report) {
         state.set_holder(&key, node, !report.removed);
-        // An assignment, from which an image may have been adopted, has no sizes.
-        if let Some(image) = state.images().get(&key).filter(|image| lacks_size(image, report)) {
-            state.put_image(Image { size_bytes: report.size_bytes, ..image.clone() });
+        if let Some(image) = state.images().get(&key).and_then(|image| completed(image, report)) {
+            state.put_image(image);
         }
     }
 }
@@ -80,12 +83,21 @@ pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &ImageRep
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ImageReport) -> bool {
     let image = key(state, report).and_then(|key| state.images().get(&key));
     image.is_some_and(|image| {
-        image.holders.contains(node) != report.removed && !lacks_size(image, report)
+        image.holders.contains(node) != report.removed && completed(image, report).is_none()
     })
 }
 
-fn lacks_size(image: &Image, report: &ImageReport) -> bool {
-    image.size_bytes == 0 && report.size_bytes > 0
+/// Returns an image's record with what it lacks and the report has, if there is such a thing. A
+/// record that was adopted from an assignment has no size, and one from release 1.0 no volumes.
+fn completed(image: &Image, report: &ImageReport) -> Option<Image> {
+    let lacks_size = image.size_bytes == 0 && report.size_bytes > 0;
+    let lacks_volumes = image.volumes.is_empty() && !report.volumes.is_empty();
+
+    (lacks_size || lacks_volumes).then(|| Image {
+        size_bytes: if lacks_size { report.size_bytes } else { image.size_bytes },
+        volumes: if lacks_volumes { &report.volumes } else { &image.volumes }.clone(),
+        ..image.clone()
+    })
 }
 
 /// Records that a deleted node no longer holds any container image.

@@ -13,7 +13,7 @@ use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::job::{JobRun, RUNS_KEPT};
 use dray_model::update::TaskFailure;
 
-use super::stale_assumption;
+use super::{image_volumes, stale_assumption};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
@@ -42,7 +42,8 @@ pub(super) fn put_job_and_start_run(state: &mut State, mut workload: Workload) {
 
 /// Starts the cron run scheduled for `due_ms`.
 pub(super) fn start_run(state: &mut State, name: &WorkloadName, due_ms: u64) -> OpResult {
-    let old = due(state, name, due_ms)?;
+    let mut old = due(state, name, due_ms)?;
+    image_volumes::add(state, &mut old.spec);
     let revision = old.revision + 1;
     let etag = state.applied().to_string();
     put_job_and_start_run(state, Workload { revision, etag, scheduled_ms: due_ms, ..old });

@@ -139,7 +139,7 @@ fn describe_data(state: &State, name: &str, ignored_volumes: &BTreeSet<Change>) 
     const NAMED_MAX: usize = 3;
 
     let mut data = Vec::new();
-    for volume in state.volumes_in(name) {
+    for volume in state.volumes_in(name).filter(|volume| !volume.ephemeral) {
         if !ignored_volumes.contains(&Change::Volume(Box::new(volume.id.clone()))) {
             data.push(format!("volume/{}", volume.id));
         }

@@ -37,7 +37,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     let unreplicated: Vec<VolumeId> = state
         .volumes()
         .on_node(name)
-        .filter(|volume| !is_replicated(state, volume))
+        .filter(|volume| !volume.ephemeral && !is_replicated(state, volume))
         .map(|volume| volume.id.clone())
         .collect();
     if !force && !unreplicated.is_empty() {

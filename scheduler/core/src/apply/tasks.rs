@@ -4,13 +4,14 @@ use std::net::Ipv4Addr;
 
 use dray_model::devices::DeviceRange;
 use dray_model::ids::{CheckpointName, Epoch, NodeName, TaskId, WorkloadName};
+use dray_model::spec::{NodeLossPolicy, WorkloadSpec};
 use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Task, TaskPhase};
 
 use super::abort::abort_of_task;
 use super::checkpoints::fail_of_task;
 use super::migration_progress::{finish_all, stop_waiting_for_migration_targets};
-use super::{stale_assumption, volumes};
+use super::{image_volumes, stale_assumption, volumes};
 use crate::checkpoints::{StartSource, start_source};
 use crate::outcome::{OpResult, Reply};
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
@@ -87,7 +88,10 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let floating_ip = needs.floating_ip.clone().unwrap_or_default();
     check_constraints(state, id, needs, node)?;
 
-    let spec = workload.spec.clone();
+    let workload = workload.clone();
+    let spec = &workload.spec;
+    let left_path = state.local_path(id, &spec.template).filter(|local| local.node != *node);
+    let on_node_loss = node_loss_on(state, spec, node);
     let lost_node = lost_node_of(&task).cloned();
     let placed = Task {
         revision: workload.revision,
@@ -102,17 +106,19 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
         rebooted: false,
         nominated_node: None,
         preempted_by: None,
-        ..task
+        ..task.clone()
     };
     let message = describe_placement(&placed, node);
     let why_not_restored =
         if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
 
     // Give the task and its volumes to the node.
-    state.epoch_grants_mut().assign(id, placed.epoch, spec.node_loss(), spec.lease_ms());
+    state.remember_home(&task);
+    state.epoch_grants_mut().assign(id, placed.epoch, on_node_loss, spec.lease_ms());
     // The task has a new owner, so its earlier migrations must stop waiting for their targets.
     stop_waiting_for_migration_targets(state, id);
-    volumes::place(state, &placed, &spec.template, node);
+    image_volumes::delete_left_behind(state, &task, &placed, &workload);
+    volumes::place(state, &placed, spec, node);
     state.put_task(placed);
 
     state.info(id, "Placed", message);
@@ -200,7 +206,9 @@ pub(super) fn remove(state: &mut State, id: &TaskId) -> OpResult {
     }
 
     finish_all(state, id);
+    state.remember_home(&task);
     state.remove_task(id);
+    image_volumes::delete_with_task(state, id);
     state.info(id, "Removed", format!("released IP address {}", task.ip));
 
     Ok(Reply::Done)

@@ -145,7 +145,7 @@ fn roll_back(
     state.put_template(&old.name, revision, pinned);
     let mut spec = WorkloadSpec { template: template.clone(), ..old.spec.clone() };
     // The policies aren't rolled back, but a surge task would serve from empty volumes.
-    if template.has_volumes() && spec.update.order == UpdateOrder::StartFirst {
+    if template.has_declared_volumes() && spec.update.order == UpdateOrder::StartFirst {
         spec.update.order = UpdateOrder::StopFirst;
         spec.max_unavailable = spec.max_unavailable.map(|count| count.max(1));
     }

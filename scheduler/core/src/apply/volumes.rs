@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
-use dray_model::spec::Template;
+use dray_model::spec::WorkloadSpec;
 use dray_model::task::DesiredState;
 use dray_model::volume::PROJECT_LABEL;
 use dray_model::{Task, TaskPhase, Volume, VolumeDir, VolumeId};
@@ -37,8 +37,8 @@ use crate::state::State;
 /// Prepares the volumes of a task that is being placed on `node`, creating missing ones. The old
 /// volumes are detached (kept under another name) if they are on another, lost node, or if the task
 /// is restored from a checkpoint, which brings its own.
-pub(super) fn place(state: &mut State, task: &Task, template: &Template, node: &NodeName) {
-    if !template.has_volumes() {
+pub(super) fn place(state: &mut State, task: &Task, spec: &WorkloadSpec, node: &NodeName) {
+    if !spec.template.has_volumes() {
         return;
     }
 
@@ -46,7 +46,7 @@ pub(super) fn place(state: &mut State, task: &Task, template: &Template, node: &
     let is_replaced = |volume: &&Volume| task.restore.is_some() || volume.node != *node;
     let replaced = state.volumes().of_slot(id).filter(is_replaced).cloned().collect();
     detach_with_warning(state, replaced);
-    ensure_volumes(state, id, template, node, task.epoch);
+    ensure_volumes(state, id, spec, node, task.epoch);
 
     let project = state
         .workload(&id.workload)
@@ -62,17 +62,22 @@ pub(super) fn place(state: &mut State, task: &Task, template: &Template, node: &
 fn ensure_volumes(
     state: &mut State,
     task: &TaskId,
-    template: &Template,
+    spec: &WorkloadSpec,
     node: &NodeName,
     epoch: Epoch,
 ) {
-    for wanted in template.volumes() {
+    let keeps_anonymous = task.slot == 0 && spec.keeps_image_volumes();
+    for wanted in spec.template.volumes() {
         let id = VolumeId { task: task.clone(), name: wanted.name.clone() };
         let volume = state.volume(&id).cloned().unwrap_or_else(|| {
             let dir = VolumeDir::new(&id, state.clock_ms(), epoch);
-            Volume::new(id, node.clone(), dir, wanted.size.0, state.clock_ms())
+            let new = Volume::new(id, node.clone(), dir, wanted.size.0, state.clock_ms());
+            Volume { ephemeral: true, ..new }
         });
-        state.put_volume(expanded_for_mount(volume, wanted));
+
+        // A volume that was ever meant to last stays so.
+        let ephemeral = volume.ephemeral && wanted.anonymous && !keeps_anonymous;
+        state.put_volume(expanded_for_mount(Volume { ephemeral, ..volume }, wanted));
     }
 }
 
@@ -207,7 +212,7 @@ pub(super) fn delete(state: &mut State, id: &VolumeId) -> OpResult {
     Ok(Reply::Done)
 }
 
-fn remove(state: &mut State, volume: Volume) {
+pub(super) fn remove(state: &mut State, volume: Volume) {
     let volume = discard_copies(state, volume);
     state.discard_volume(&volume.node, volume.dir.clone());
     state.remove_volume(&volume.id);
@@ -319,7 +324,7 @@ fn with_slot_settings(state: &State, volume: Volume) -> Volume {
 
     // Only a placement raises a reservation, because it checks the node's capacity.
     let reserved_bytes = volume.reserved_bytes.min(reserve_bytes.unwrap_or(u64::MAX));
-    Volume { reserved_bytes, project, ..volume }
+    Volume { reserved_bytes, project, ephemeral: false, ..volume }
 }
 
 fn volume_in_dir<'a>(state: &'a State, dir: &VolumeDir) -> Option<&'a Volume> {

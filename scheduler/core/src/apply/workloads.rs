@@ -16,7 +16,7 @@ use super::daemons::{assign_slots, reassign_slots_of};
 use super::jobs::put_job_and_start_run;
 use super::revisions::put_revision;
 use super::spec_diff::changed_fields;
-use super::{network, secret_checks, stale_assumption, volume_expansion, volumes};
+use super::{image_volumes, network, secret_checks, stale_assumption, volume_expansion, volumes};
 use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
@@ -36,12 +36,14 @@ pub(super) fn apply(
     let spec = with_default_limits(state, name, as_written.clone());
     check_fields(name, labels, &spec)?;
 
-    let spec = with_autoscaled_replicas(spec, state.workload(name));
+    let mut spec = with_autoscaled_replicas(spec, state.workload(name));
     if state.workload(name).is_none() {
+        image_volumes::add(state, &mut spec);
         return create(state, name, labels, &spec);
     }
 
     let old = require_editable(state, name)?;
+    image_volumes::carry_over(&old.spec, &mut spec);
     check_same_kind(&old.spec, &spec)?;
     if old.spec.template != spec.template {
         // Only checked for a changed template: after a rollback, the current one may request less
@@ -244,7 +246,8 @@ pub(super) fn put_new(
 }
 
 /// Stores a workload's next revision. For a job, this starts a new run.
-fn put_next_revision(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
+fn put_next_revision(state: &mut State, old: &Workload, mut new: Workload, origin: RevisionOrigin) {
+    image_volumes::add(state, &mut new.spec);
     if new.spec.kind.is_job() {
         put_job_and_start_run(state, new)
     } else {
@@ -299,6 +302,7 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         volume_expansion::expand_all(state, &old, &new.spec.template);
     }
 
+    image_volumes::keep_if_single(state, &new);
     if new.revision == old.revision {
         state.put_workload(new);
     } else {
@@ -479,6 +483,8 @@ fn delayed_effect_warnings(
         );
     }
 
+    warnings.extend(image_volumes::missing_warning(state, name, new));
+
     // An unchanged template creates no revision, so the tasks keep the image content to which the
     // current revision is pinned, even if the image's name now refers to other content.
     if old.template == new.template {
@@ -531,7 +537,7 @@ fn existing_volume_warnings(
     let mut warnings = Vec::new();
     // Scaling to zero is how a workload is stopped, so its volumes are expected to stay.
     if new.replicas > 0
-        && let Some(kept) = describe_volumes(state, name, removed_slots, |_| true)
+        && let Some(kept) = describe_volumes(state, name, removed_slots, |one| !one.ephemeral)
     {
         warnings.push(format!(
             "keeping unused {kept}; run `clusterctl delete volume NAME` to delete data you no \
@@ -548,7 +554,7 @@ fn existing_volume_warnings(
     let template_changed = old.is_none_or(|old| old.template != new.template);
     if template_changed
         && let Some(unmounted) =
-            describe_volumes(state, name, 0..new.replicas, |volume| !is_mounted(volume))
+            describe_volumes(state, name, 0..new.replicas, |one| !is_mounted(one) && !one.ephemeral)
     {
         warnings.push(format!("keeping {unmounted}, which this template doesn't mount"));
     }
@@ -578,7 +584,8 @@ fn replication_warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<S
     let is_replicated = new.template.replication().is_some();
     if template_changed
         && is_replicated
-        && let Some(unreplicated) = new.template.volumes().find(|volume| volume.replicas < 2)
+        && let Some(unreplicated) =
+            new.template.volumes().find(|one| one.replicas < 2 && !one.anonymous)
     {
         warnings.push(format!(
             "volume {} is also replicated, because all volumes of a task form one consistency \
@@ -588,7 +595,7 @@ fn replication_warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<S
     }
 
     let policy_changed = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
-    let has_unreplicated = new.template.has_volumes() && !is_replicated;
+    let has_unreplicated = new.has_lasting_volumes() && !is_replicated;
     if policy_changed && has_unreplicated && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
             "with `onNodeLoss: restart`, a task whose node is lost beyond its lease restarts on \

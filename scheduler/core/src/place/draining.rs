@@ -403,13 +403,15 @@ fn is_transient(state: &State, task: &Task, refusal: &Refusal) -> bool {
         || (matches!(refusal, Refusal::NoTarget { .. }) && is_being_cleaned_up(state, task))
 }
 
-/// Returns the node on which a task would restart, if its workload allows that. Volumes keep a task
-/// on its node.
+/// Returns the node on which a task would restart, if its workload allows that. Volumes and host
+/// paths keep a task on its node.
 fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeName> {
     let state = snapshot.state();
     let spec = &state.workload(&task.id.workload)?.spec;
-    let has_volumes =
-        spec.template.has_volumes() || state.carried_volumes(&task.id).next().is_some();
+    let is_anonymous =
+        |name: &str| spec.template.volumes().any(|one| one.anonymous && one.name == name);
+    let has_volumes = spec.has_lasting_volumes()
+        || state.carried_volumes(&task.id).any(|volume| !is_anonymous(&volume.id.name));
     if spec.migration.fallback != MigrationFallback::Restart
         || has_volumes
         || !state.node_of(task)?.is_ready()
@@ -418,7 +420,8 @@ fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeNam
     }
 
     let ranking = Ranking::new(snapshot, start_constraints(snapshot, task, spec));
-    ranking.nodes().next().map(|node| node.name.clone())
+    let other = ranking.nodes().find(|node| Some(&node.name) != task.node.as_ref());
+    other.map(|node| node.name.clone())
 }
 
 /// Returns the periodic checkpoint on top of which a task can leave by an incremental checkpoint,

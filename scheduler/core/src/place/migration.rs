@@ -529,6 +529,7 @@ mod tests {
                     digest: "sha256:a".into(),
                     size_bytes: 1,
                     charge: None,
+                    volumes: Vec::new(),
                 }),
                 Op::ApplyWorkload { name: task.workload.clone(), labels: [].into(), spec },
                 Op::CreateTask { workload: task.workload.clone(), slot: 0 },

@@ -281,6 +281,7 @@ fn import(number: u8, digest: u8) -> Op {
         digest,
         size_bytes: 1,
         charge: None,
+        volumes: Vec::new(),
     })
 }
 
@@ -529,6 +530,7 @@ impl World {
             digest: image.digest,
             size_bytes: 1,
             removed: image.unused,
+            volumes: Vec::new(),
         });
 
         let mut op = report_op(name, session, vec![], vec![], vec![]);

@@ -76,6 +76,10 @@ impl<'a> ScriptArgs<'a> {
         self.options.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
     }
 
+    fn list(&self, name: &str) -> Vec<String> {
+        self.key(name).into_iter().flat_map(|text| text.split(',')).map(Into::into).collect()
+    }
+
     fn labels(&self, name: &str) -> Labels {
         let pairs = self.key(name).into_iter().flat_map(|text| text.split(','));
         pairs.filter_map(|pair| pair.split_once(':')).map(|(k, v)| (k.into(), v.into())).collect()
@@ -123,7 +127,8 @@ impl Harness {
     /// reserve MIGRATION [link=]          admits a queued migration, as the leader would
     /// report NODE TASK PHASE [WHY]       at the task's current epoch, or epoch=N; ready=no: not ready
     /// milestone NODE MIGRATION source|target WHAT [WHY]   [files= volumes=: the bytes sent]
-    /// import|has|lacks NODE IMAGE DIGEST
+    /// import|has|lacks NODE IMAGE DIGEST [volumes=PATH,..]
+    /// node NAME [host-paths=PATH,.. shares=PATH,..], apply NAME [host-path=PATH read-only=yes restart=MODE]
     /// checkpoint TASK [NAME]             [base= running=no]
     /// uncheckpoint|restore NAME          [as=WORKLOAD]
     /// taken|held NODE NAME|newest DIGEST, dropped NODE NAME, failed NODE NAME WHY, keeps NODE (reports no
@@ -311,6 +316,7 @@ impl Harness {
                 digest: args.at(3).into(),
                 size_bytes: 1,
                 charge: None,
+                volumes: args.list("volumes"),
             }),
             "unimport" => Op::DeleteImage { reference: args.at(1).into() },
             "checkpoint" => Op::CreateCheckpoint(CheckpointRequest {
@@ -535,6 +541,7 @@ impl Harness {
                 digest: args.at(3).into(),
                 size_bytes: 1,
                 removed: args.at(0) == "lacks",
+                volumes: args.list("volumes"),
             }),
             "taken" | "held" | "dropped" | "failed" => {
                 checkpoints.push(self.checkpoint_report(args))

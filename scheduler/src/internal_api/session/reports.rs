@@ -246,6 +246,7 @@ mod tests {
             digest: "sha256:a".into(),
             size_bytes: 1,
             removed: false,
+            volumes: Vec::new(),
         };
         let images = vec![image; IMAGES_MAX + 1];
 

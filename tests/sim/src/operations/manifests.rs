@@ -22,6 +22,7 @@ pub(super) fn initial(rng: &mut SimRng) -> Vec<Op> {
             digest: "sha256:a".into(),
             size_bytes: 1,
             charge: None,
+            volumes: Vec::new(),
         }),
         Op::DeleteWorkload { name: workload("web"), volumes: true },
         Op::DeleteWorkload { name: workload("db"), volumes: true },

@@ -151,6 +151,7 @@ fn pull_for_team(digest: &str) -> Op {
         digest: digest.into(),
         size_bytes: 1,
         charge: Some(ImageCharge { namespace: "team".into(), bytes: 1 }),
+        volumes: Vec::new(),
     })
 }
 

@@ -72,6 +72,7 @@ impl<'a> Adoption<'a> {
                     holders: BTreeSet::new(),
                     imported_ms: self.new.clock_ms,
                     charge: None,
+                    volumes: Vec::new(),
                 };
                 let image = images.entry(placeholder.pinned()).or_insert(placeholder);
 

@@ -35,7 +35,14 @@ fn start() -> State {
     let digest = "sha256:a".into();
     submit(
         &mut state,
-        Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, charge: None }),
+        Op::ImportImage(ImportedImage {
+            node,
+            reference,
+            digest,
+            size_bytes: 1,
+            charge: None,
+            volumes: Vec::new(),
+        }),
     );
     state
 }

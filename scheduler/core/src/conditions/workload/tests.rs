@@ -38,6 +38,7 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
             digest,
             size_bytes: 1,
             charge: None,
+            volumes: Vec::new(),
         }),
     )
     .unwrap();
