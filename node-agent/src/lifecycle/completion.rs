@@ -125,8 +125,7 @@ pub(super) fn note_stop(machine: &Machine, member: &InstanceContainer) {
 /// it. The volumes of a task that is told to stop are synced when they are unmounted.
 fn completes_with_output(task: &TaskAssignment) -> bool {
     let template = &task.template;
-    let mut host_paths = template.containers.iter().flat_map(|one| &one.host_paths);
-    let has_output = !task.volumes.is_empty() || host_paths.any(|host| !host.read_only);
+    let has_output = !task.volumes.is_empty() || template.writable_host_paths().next().is_some();
     let is_wanted = task.desired == DesiredState::Run && !task.finished;
 
     has_output && is_wanted && !template.restart.mode.restarts(false)

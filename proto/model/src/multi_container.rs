@@ -58,6 +58,12 @@ impl Template {
             .filter(move |volume| seen.insert(&volume.name))
     }
 
+    /// The node's directories to which a container may write.
+    pub fn writable_host_paths(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.containers.iter().flat_map(|container| &container.host_paths);
+        mounts.filter(|mount| !mount.read_only).map(|mount| mount.path.as_str())
+    }
+
     /// The ports of all containers, each with its path in the manifest.
     pub fn port_fields(&self) -> impl Iterator<Item = (String, &Port)> {
         self.fields("ports", |container| &container.ports)

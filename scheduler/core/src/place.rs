@@ -9,6 +9,7 @@ mod deadline;
 mod draining;
 mod migration;
 mod params;
+mod pinning;
 mod ranking;
 pub(crate) mod replacing;
 pub(crate) mod room;
@@ -33,7 +34,7 @@ use dray_model::node::Capabilities;
 use dray_model::node_probe::NodeProbe;
 use dray_model::placement::{Affinity, CountedResources, TopologySpread};
 use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
-use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
+use dray_model::spec::{Labels, Template, WorkloadSpec};
 use dray_model::{Liveness, MigrationPhase, Node, Task, VolumeId};
 pub use migration::{
     FeasibleMigration, TargetSelection, can_migrate, check_migrations, choose_targets,
@@ -44,6 +45,8 @@ pub(crate) use migration::{
 };
 pub(crate) use migration::{check_allowed, check_preflight};
 pub(crate) use params::{best_tracking, checkpoint_params};
+pub(crate) use pinning::host_path_node;
+use pinning::{daemon_node, volume_node};
 pub(crate) use ranking::Ranking;
 pub(crate) use shortage::{capacity_warning, rule_warnings};
 pub use snapshot::ClusterSnapshot;
@@ -55,7 +58,7 @@ pub use transfer::{TransferEstimate, VolumeTransfer};
 use crate::checkpoints::{StartSource, required_capabilities};
 use crate::floating_ips;
 use crate::refusal::PlacementBlocker;
-use crate::state::{State, disk, effective_requests};
+use crate::state::{LocalPath, State, disk, effective_requests};
 use crate::volume_replication::VolumeGroup;
 
 /// The requirements that a node must meet to run one task.
@@ -76,8 +79,10 @@ pub struct TaskRequirements {
     pub uncleaned_sources: Vec<(NodeName, MigrationId)>,
     /// Nodes where another task has one of the device numbers that the task must keep.
     pub device_clashes: Vec<(NodeName, TaskId)>,
-    /// The only node where the task can start, if its volumes or its daemon workload pin it to one.
+    /// The only node where the task can start, if its data or its daemon workload pin it to one.
     pub pinned_node: Option<PinnedNode>,
+    /// A host path with the task's files. Unlike volumes, they can't move to another node.
+    pub local_path: Option<LocalPath>,
     /// Host directories that the node must offer.
     pub host_paths: Vec<String>,
     /// Whether the task has an ingress or egress network policy, which requires a firewall on the
@@ -94,12 +99,12 @@ pub struct TaskRequirements {
     pub counted: CountedResources,
 }
 
-/// The only node where a task can start, because it holds the task's volumes or the task belongs to
-/// a daemon workload.
+/// The only node where a task can start, because it holds the task's data or the task belongs to a
+/// daemon workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PinnedNode {
     pub node: NodeName,
-    /// The first of the task's volumes on the node. `None` for a daemon task.
+    /// The first of the task's volumes on the node. `None` if no volume pins the task.
     pub volume: Option<VolumeId>,
 }
 
@@ -125,6 +130,7 @@ impl TaskRequirements {
             uncleaned_sources: Vec::new(),
             device_clashes: Vec::new(),
             pinned_node: None,
+            local_path: None,
             host_paths: host_paths.map(|host| host.path.clone()).collect(),
             firewall: false,
             floating_ip: Ok(None),
@@ -162,6 +168,8 @@ impl TaskRequirements {
             pinned_node = volume_node(state, task, spec);
         }
 
+        let local_path = host_path_node(state, task, spec);
+
         // On its pinned node, the task's existing volumes have their space reserved already.
         // Anywhere else, they need all of it.
         let volume_bytes = if pinned_node.is_some() && keeps_volumes {
@@ -174,7 +182,10 @@ impl TaskRequirements {
             uncleaned_sources: uncleaned_sources(state, task),
             restore,
             amounts: effective_requests(&spec.template).plus(disk(volume_bytes)),
-            pinned_node,
+            pinned_node: pinned_node.or_else(|| {
+                Some(PinnedNode { node: local_path.as_ref()?.node.clone(), volume: None })
+            }),
+            local_path,
             floating_ip: floating_ips::choose(state, task, spec),
             firewall: state.network_policy(task.namespace(), spec).needs_firewall(),
             ..TaskRequirements::of_template(&spec.template)
@@ -186,6 +197,7 @@ impl TaskRequirements {
         self.uncleaned_sources == sibling.uncleaned_sources
             && self.restore == sibling.restore
             && self.pinned_node == sibling.pinned_node
+            && self.local_path == sibling.local_path
             && self.floating_ip == sibling.floating_ip
     }
 
@@ -246,32 +258,6 @@ fn extra_volume_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-/// Returns the node that a task is pinned to by its volumes. If that node is lost, `onNodeLoss` may
-/// let the task start elsewhere without them. A task with replicated volumes never starts empty: it
-/// waits for a failover or for the node.
-fn volume_node(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<PinnedNode> {
-    if !spec.template.has_volumes() {
-        return None;
-    }
-    let volume = state.volumes().of_slot(task).next()?;
-
-    let is_lost = !state.is_ready(&volume.node);
-    let may_restart = spec.on_node_loss.is_some_and(NodeLossPolicy::is_leased);
-    let is_replicated = spec.template.replication().is_some()
-        || VolumeGroup::of(state, volume).complete_replica().is_some();
-    if is_lost && may_restart && !is_replicated {
-        return None;
-    }
-
-    Some(PinnedNode { node: volume.node.clone(), volume: Some(volume.id.clone()) })
-}
-
-/// Returns the node that a daemon task is pinned to.
-fn daemon_node(state: &State, task: &TaskId) -> Option<PinnedNode> {
-    let node = state.workload(&task.workload)?.daemon_slots.get(&task.slot)?;
-    Some(PinnedNode { node: node.clone(), volume: None })
-}
-
 /// Returns the committed migrations of a task whose source has yet to clean up, each with that
 /// source.
 fn uncleaned_sources(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
@@ -293,6 +279,10 @@ fn check_node_and_capacity(
     node: &Node,
     free: ResourceAmounts,
 ) -> Result<(), PlacementBlocker> {
+    if let Some(local) = &needs.local_path {
+        check_local_path(local, node)?;
+    }
+
     match &needs.pinned_node {
         // A pinned task can run only on one node: that of its volumes, or a daemon task's own.
         // Cordons, taints and affinity are therefore not checked. A task with volumes starts there,
@@ -382,6 +372,14 @@ fn check_pinned_node(pinned: &PinnedNode, node: &Node) -> Result<(), PlacementBl
         }),
         (false, _, None) => Err(PlacementBlocker::BoundToOtherNode { node: pinned.node.clone() }),
     }
+}
+
+fn check_local_path(local: &LocalPath, node: &Node) -> Result<(), PlacementBlocker> {
+    if local.node != node.name {
+        let LocalPath { node, path } = local.clone();
+        return Err(PlacementBlocker::HostPathOnOtherNode { path, node });
+    }
+    if node.outage.is_some() { Err(PlacementBlocker::Maintenance) } else { Ok(()) }
 }
 
 /// Checks that a node offers the task's host paths. For a migration or restore, both nodes must

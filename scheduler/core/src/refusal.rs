@@ -480,6 +480,9 @@ pub enum PlacementBlocker {
     /// The task belongs to a daemon workload (like a DaemonSet) and is bound to another node.
     #[error("the daemon task is bound to {node}")]
     BoundToOtherNode { node: NodeName },
+    /// The task has written to a host path of another node.
+    #[error("the task's files in host path {path} are on {node}")]
+    HostPathOnOtherNode { path: String, node: NodeName },
     /// The node doesn't allow containers to mount a host path that the task needs.
     #[error("node doesn't allow host path {path} (see `host_paths` in the agent's configuration)")]
     HostPath { path: String },

@@ -17,6 +17,7 @@ mod etags;
 mod events;
 mod faults;
 mod footprints;
+mod homes;
 mod hosts;
 mod identity;
 mod images;
@@ -56,6 +57,8 @@ pub use epochs::{EpochGrant, EpochGrants};
 pub use events::EventLog;
 pub use footprints::Footprint;
 use footprints::Footprints;
+use homes::Home;
+pub use homes::LocalPath;
 pub use hosts::IngressHost;
 pub use identity::{ClusterHold, ClusterIdentity, HeldNode};
 use imbl::{OrdMap, OrdSet};
@@ -119,6 +122,9 @@ pub struct StateTables {
     pub(crate) events: EventLog,
     pub(crate) requests: ReplyCache,
     pub(crate) footprints: Footprints,
+    /// The nodes on which tasks have written to host paths before their current placement.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) homes: OrdMap<TaskId, Home>,
 }
 
 /// The replicated state of the cluster.
@@ -173,6 +179,7 @@ impl State {
             events: EventLog::default(),
             requests: ReplyCache::default(),
             footprints: Footprints::default(),
+            homes: OrdMap::new(),
         })
     }
 

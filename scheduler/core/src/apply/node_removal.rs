@@ -96,6 +96,7 @@ pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     images::forget_holder(state, name);
     checkpoints::forget_holder(state, &node);
     failover::forget_node(state, name);
+    state.forget_homes_on(name);
     state.remove_node(&node);
     trust::mark_deleted(state, name);
     daemons::reassign_slots(state);

@@ -16,7 +16,7 @@ use crate::checkpoints::{StartSource, start_source};
 use crate::outcome::{OpResult, Reply};
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::state::{LocalPath, State};
 
 pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> OpResult {
     let workload = state.require_workload(name)?;
@@ -125,12 +125,30 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     if let Some(lost_node) = lost_node {
         state.warn(id, "Rescheduled", format!("restarting the task because {lost_node} is lost"));
     }
+    if let Some(LocalPath { node: home, path }) = left_path {
+        let message =
+            format!("host path {path} has other files on {node}; the task's stay on {home}");
+        state.warn(id, "HostPathLeft", message);
+    }
     if let Some(why) = why_not_restored {
         let message = format!("starting from the image instead of a checkpoint: {why}");
         state.warn(id, "NotRestored", message);
     }
 
     Ok(Reply::Done)
+}
+
+/// Returns what happens to a task on `node` if that is lost. By default, a task waits for the files
+/// that it has written to the node.
+fn node_loss_on(state: &State, spec: &WorkloadSpec, node: &NodeName) -> NodeLossPolicy {
+    let has_local_files =
+        state.node(node).is_some_and(|node| !state.unshared_paths(&spec.template, node).is_empty());
+
+    if has_local_files && spec.on_node_loss.is_none() {
+        NodeLossPolicy::Wait
+    } else {
+        spec.node_loss()
+    }
 }
 
 /// Refuses to place a task on a node that can't run it now.

@@ -164,7 +164,9 @@ pub(super) fn remove(state: &mut State, name: &WorkloadName) -> OpResult {
     forget_failed(state, name);
     if old.discards_volumes {
         volumes::delete_of(state, name);
+        state.forget_homes_of(name);
     }
+    state.prune_homes();
 
     state.info(name, "Deleted", "workload removed");
     Ok(Reply::Done)

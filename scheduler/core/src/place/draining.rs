@@ -419,6 +419,7 @@ fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeNam
         return None;
     }
 
+    // A task that is pinned to its node would only start there again.
     let ranking = Ranking::new(snapshot, start_constraints(snapshot, task, spec));
     let other = ranking.nodes().find(|node| Some(&node.name) != task.node.as_ref());
     other.map(|node| node.name.clone())

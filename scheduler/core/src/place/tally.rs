@@ -76,6 +76,9 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
         PlacementBlocker::VolumeOnOtherNode { volume, node } => {
             (15, format!("without volume {volume}, which is on {node}"))
         }
+        PlacementBlocker::HostPathOnOtherNode { path, node } => {
+            (15, format!("without the task's files in host path {path}, which are on {node}"))
+        }
         PlacementBlocker::BoundToOtherNode { node } => {
             (16, format!("other than the daemon task's node ({node})"))
         }

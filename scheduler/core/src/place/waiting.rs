@@ -9,8 +9,10 @@ use dray_model::node_probe::NodeProbe;
 use dray_model::{Node, Task, Workload};
 
 use crate::checkpoints::start_source;
-use crate::place::{ClusterSnapshot, Constraints, Horizon, PinnedNode, Ranking, TaskRequirements};
-use crate::state::{State, has_stopped};
+use crate::place::{
+    ClusterSnapshot, Constraints, Horizon, PinnedNode, Ranking, TaskRequirements, host_path_node,
+};
+use crate::state::{LocalPath, State, has_stopped};
 use crate::volume_replication::{FailoverBlocker, VolumeGroup};
 
 /// Explains why tasks are pending, for many tasks in the same cluster state. A workload's tasks are
@@ -50,7 +52,8 @@ impl<'a> PendingReasons<'a> {
 
     fn pending(&mut self, task: &'a Task) -> Option<String> {
         let is_pinned = self.state.is_daemon_task(task)
-            || self.state.volumes().of_slot(&task.id).next().is_some();
+            || self.state.volumes().of_slot(&task.id).next().is_some()
+            || local_path_of(self.state, task).is_some();
         let is_common =
             !is_pinned && task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
         let explain = || pending_reason(self.state, task);
@@ -102,6 +105,13 @@ fn lost_reason(state: &State, task: &Task, node: &Node) -> Option<String> {
     // A task without a lease never restarts elsewhere by itself, so the only way out is a failover
     // to a replica.
     if !grant.on_node_loss.is_leased() {
+        if let Some(LocalPath { path, .. }) = local_path_of(state, task) {
+            return Some(format!(
+                "{name} is lost, and has the task's files in host path {path}; if the machine is \
+                 gone for good, `clusterctl delete node {name} --force` starts the task without them"
+            ));
+        }
+
         let replica_node = &VolumeGroup::of_slot(state, &task.id)?.complete_replica()?.node;
         let first_step = if node.off {
             String::new()
@@ -125,6 +135,10 @@ fn lost_reason(state: &State, task: &Task, node: &Node) -> Option<String> {
         "{name} is lost, but may run the task for its lease of {lease}; if the machine is off, run \
          `clusterctl node off {name}`"
     ))
+}
+
+fn local_path_of(state: &State, task: &Task) -> Option<LocalPath> {
+    host_path_node(state, &task.id, &state.workload(&task.id.workload)?.spec)
 }
 
 /// Returns the node to which a stopped task's volumes are on their way. The task waits for them.
@@ -166,9 +180,10 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     if let Some(PinnedNode { node, volume }) = &needs.pinned_node
         && !state.is_ready(node)
     {
-        let volume = match volume {
-            Some(volume) => format!(" and holds volume {volume}"),
-            None => String::new(),
+        let volume = match (volume, &needs.local_path) {
+            (Some(volume), _) => format!(" and holds volume {volume}"),
+            (None, Some(local)) => format!(" and has its files in host path {}", local.path),
+            (None, None) => String::new(),
         };
         let failover = failover_hint(state, task).unwrap_or_default();
         return Some(format!("waiting for {node}, which is lost{volume}{failover}"));
@@ -204,6 +219,10 @@ fn capacity_reason(state: &State, task: &Task, needs: TaskRequirements) -> Optio
     }
 
     let remedy = match &constraints.needs.pinned_node {
+        _ if let Some(LocalPath { node, .. }) = &constraints.needs.local_path => format!(
+            "; to start it on another node without those files, set `onNodeLoss: restart` and \
+             cordon {node}"
+        ),
         Some(PinnedNode { volume: Some(volume), .. }) => format!(
             "; run `clusterctl volume move {volume:#} --to NODE` to start it on another node"
         ),
