@@ -57,11 +57,14 @@ pub enum UpdateOrder {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnFailure {
-    /// Roll back to the previous revision.
+    /// Roll back to the previous revision, but pause if the new one may have written data. This
+    /// stands for a manifest without `onFailure`.
     #[default]
     Rollback,
     /// Pause the update until a user intervenes.
     Pause,
+    /// Roll back, also onto data that the new revision has written.
+    AlwaysRollback,
 }
 
 /// The state of a rolling update in progress.
@@ -80,6 +83,9 @@ pub struct Rollout {
     /// Number of surge tasks that run in addition to the replicas during the update.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub surge: u32,
+    /// Whether a revision after `from` has run with a writable, declared volume or host path.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub has_written: bool,
 }
 
 /// The history entry for one revision of a workload's template.

@@ -72,6 +72,5 @@ enums! {
     task::TaskPhase = v1::TaskPhase {
         Pending, Preparing, Running, BackOff, Stopping, Exited, Failed, Stopped, Unknown
     }
-    update::OnFailure = v1::OnFailure { Rollback, Pause }
     update::UpdateOrder = v1::UpdateOrder { StopFirst, StartFirst }
 }

@@ -51,6 +51,7 @@ mod volume_expansion;
 mod volume_replicas;
 mod volumes;
 mod workloads;
+mod written_data;
 
 pub use admission::{blame, check_artifact_room};
 pub use hold::plan_record_held_node;

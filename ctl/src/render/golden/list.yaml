@@ -47,7 +47,6 @@ items:
       parallelism: 1
       minReady: 10s
       progressDeadline: 10m
-      onFailure: rollback
     egress: all
     sessionAffinity: none
   status:
@@ -464,7 +463,6 @@ items:
         parallelism: 1
         minReady: 10s
         progressDeadline: 10m
-        onFailure: rollback
       egress: all
       sessionAffinity: none
   file:
@@ -538,7 +536,6 @@ items:
         parallelism: 1
         minReady: 10s
         progressDeadline: 10m
-        onFailure: rollback
       egress: all
       sessionAffinity: none
   holders: []
@@ -599,7 +596,6 @@ items:
         parallelism: 1
         minReady: 10s
         progressDeadline: 10m
-        onFailure: rollback
       egress: all
       sessionAffinity: none
   file:

@@ -338,7 +338,6 @@ enums!(
     spec::SessionAffinity = SessionAffinity,
     spec::Verification = Verification,
     spec::WorkloadKind = WorkloadType,
-    update::OnFailure = OnFailure,
     update::UpdateOrder = UpdateOrder
 );
 

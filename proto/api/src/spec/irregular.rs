@@ -3,6 +3,7 @@
 use dray_model::health::{Health, Hook, Probe, ProbeCheck};
 use dray_model::secret::{SecretFile, SecretKind, SecretRef};
 use dray_model::spec::{Container, EnvVar, Template};
+use dray_model::update::OnFailure;
 use dray_proto::v1 as wire;
 use wire::hook::Action;
 use wire::probe::Check;
@@ -74,6 +75,27 @@ impl Field<Option<wire::DisruptionBudget>> for u32 {
 
     fn into_field(self) -> Option<wire::DisruptionBudget> {
         Some(wire::DisruptionBudget { max_unavailable: Some(self) })
+    }
+}
+
+/// A manifest's `rollback` is unconditional, unlike the default.
+impl Field<i32> for OnFailure {
+    fn from_field(number: i32, at: &mut Path) -> Option<Self> {
+        match wire::OnFailure::try_from(number) {
+            Ok(wire::OnFailure::Unspecified) => None,
+            Ok(wire::OnFailure::Rollback) => Some(OnFailure::AlwaysRollback),
+            Ok(wire::OnFailure::Pause) => Some(OnFailure::Pause),
+            Err(_) => at.refuse(format_args!("unsupported value {number}")),
+        }
+    }
+
+    fn into_field(self) -> i32 {
+        let written = match self {
+            OnFailure::Rollback => wire::OnFailure::Unspecified,
+            OnFailure::AlwaysRollback => wire::OnFailure::Rollback,
+            OnFailure::Pause => wire::OnFailure::Pause,
+        };
+        written.into()
     }
 }
 

@@ -92,6 +92,7 @@ fn apply_task_report(state: &mut State, node: &NodeName, report: &TaskReport) {
     });
 
     volumes::mark_used_if_started(state, &report.task);
+    super::written_data::note_if_started(state, &report.task);
     if let Some(name) = restored_from {
         let message = format!("from checkpoint {name}");
         state.info(&report.task, "Restored", message);

@@ -4,6 +4,7 @@ use dray_model::ids::WorkloadName;
 use dray_model::update::{REVISIONS_KEPT, Revision, RevisionOrigin, Rollout, UpdateOrder};
 use dray_model::{Task, TaskPhase, Workload};
 
+use super::written_data::may_have_written;
 use crate::state::State;
 
 /// Stores a new revision of a workload, after a template change or a restart, and starts its
@@ -59,7 +60,12 @@ fn new_rollout(
     };
 
     let from = rollback_target(old, origin);
-    Some(Rollout { from, since_ms: state.clock_ms(), paused: false, surge })
+    // The revision to go back to stays the same, and so does what has been written since.
+    let has_written = from.is_some()
+        && old.rollout.is_some_and(|unfinished| unfinished.from == from)
+        && may_have_written(state, old);
+
+    Some(Rollout { from, since_ms: state.clock_ms(), paused: false, surge, has_written })
 }
 
 /// Returns the revision to go back to if the one after `old` fails: the last one that worked.

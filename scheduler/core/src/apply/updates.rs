@@ -13,6 +13,7 @@ use super::network::unpublish_taken_ports;
 use super::revisions::put_revision;
 use super::stale_assumption;
 use super::workloads::{check_feasible, require_editable, unchanged, updated};
+use super::written_data::may_have_written;
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -43,6 +44,15 @@ pub(super) fn fail(
         return Ok(pause_failed_update(state, workload, failure_message));
     };
 
+    if workload.spec.update.on_failure == OnFailure::Rollback && may_have_written(state, &workload)
+    {
+        let message = format!(
+            "{failure_message}; not rolling back, because it may have changed data that revision \
+             {to} would then use"
+        );
+        return Ok(pause_failed_update(state, workload, message));
+    }
+
     // The namespace's policy or quota may forbid the rollback, so try it on a copy of the state.
     let mut draft = state.clone();
     draft.warn(name, "RolledBack", format!("{failure_message}; rolling back to revision {to}"));
@@ -62,7 +72,7 @@ fn rollback_target(
     workload: &Workload,
     revision: u64,
 ) -> Option<(u64, Arc<Template>)> {
-    if workload.spec.update.on_failure != OnFailure::Rollback {
+    if workload.spec.update.on_failure == OnFailure::Pause {
         return None;
     }
 

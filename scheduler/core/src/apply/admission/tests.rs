@@ -244,7 +244,8 @@ fn rollback_unpublishes_a_taken_port_and_keeps_the_tasks() {
 
 /// Fails a workload's update from revision 1 to revision 2.
 fn fail_first_update(state: &mut State, name: &WorkloadName) {
-    let rollout = Some(Rollout { from: Some(1), since_ms: 0, paused: false, surge: 0 });
+    let rollout =
+        Some(Rollout { from: Some(1), since_ms: 0, paused: false, surge: 0, has_written: false });
     state.put_workload(Workload { rollout, ..state.workload(name).unwrap().clone() });
 
     let failure = TaskFailure {

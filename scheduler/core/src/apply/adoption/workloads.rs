@@ -395,7 +395,13 @@ fn validate_reported(
 fn adopted_rollout(settings: &WorkloadSettings, is_updating: bool, now_ms: u64) -> Option<Rollout> {
     let surge = settings.rollout.map_or(0, |rollout| rollout.surge.min(settings.spec.replicas));
     let is_needed = (is_updating || surge > 0) && !settings.spec.kind.is_job();
-    is_needed.then_some(Rollout { from: None, since_ms: now_ms, paused: true, surge })
+    is_needed.then_some(Rollout {
+        from: None,
+        since_ms: now_ms,
+        paused: true,
+        surge,
+        has_written: false,
+    })
 }
 
 /// Keeps a workload from starting again, because it was probably deleted. Returns what was done, in

@@ -74,7 +74,7 @@ fn edit_workload(state: &mut State, edit: impl FnOnce(&mut Workload)) {
 }
 
 fn rollout(paused: bool) -> Option<Rollout> {
-    Some(Rollout { from: Some(1), since_ms: 0, paused, surge: 0 })
+    Some(Rollout { from: Some(1), since_ms: 0, paused, surge: 0, has_written: false })
 }
 
 /// Checks that the `Ready` condition, `seconds` after the last write, starts like

@@ -3,7 +3,7 @@ kind: Workload
 metadata: { name: shop }
 spec:
   type: service
-  update: { minReady: 2s }
+  update: { minReady: 2s, onFailure: rollback }
   template:
     terminationGracePeriod: 0s
     restart: { backoff: 100ms }
