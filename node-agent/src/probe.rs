@@ -146,8 +146,8 @@ pub(crate) async fn init_container_health(
 }
 
 /// Probes a container of a starting task until it is ready, and tells the node actor why it isn't.
-/// Fails when the probe reaches its failure threshold. `container_task` is the task with its
-/// template reduced to this one container.
+/// Fails when the probe reaches its failure threshold, unless it is advisory. `container_task` is
+/// the task with its template reduced to this one container.
 pub(crate) async fn until_ready(
     prober: &Prober,
     member: &InstanceContainer,
@@ -155,7 +155,9 @@ pub(crate) async fn until_ready(
 ) -> Result<()> {
     // Only the readiness probe decides, not the liveness probe or the `postStart` hook.
     let ready = container_probes(&prober.machine, container_task).await?.ready;
-    let probes = ContainerProbes { ready, ..ContainerProbes::default() };
+    let template = &container_task.template;
+    let readiness_only = template.container().has_advisory_check(&template.restart);
+    let probes = ContainerProbes { ready, readiness_only, ..ContainerProbes::default() };
     let Some(probe) = &probes.ready else { return Ok(()) };
 
     let mut results = ProbeResults::new(unix_ms());
@@ -213,11 +215,11 @@ async fn container_probes(machine: &Machine, task: &TaskAssignment) -> Result<Co
             machine.blocking(move |machine| Ok(machine.images.image(&image.digest.parse()?)?));
         image_probe = image.await?.config.healthcheck.map(from_healthcheck);
     }
-    Ok(ContainerProbes::of_container(container, image_probe))
+    Ok(ContainerProbes::of_container(container, &task.template.restart, image_probe))
 }
 
 /// Converts an image's `HEALTHCHECK` to a probe. Defaults follow Docker, except for a start period
-/// of one minute: image authors don't expect a slow start to get the container killed.
+/// of one minute, in which the check runs more often, so that the container is ready sooner.
 fn from_healthcheck(check: Healthcheck) -> Probe {
     /// Docker's default for both the interval and the timeout.
     const DOCKER_DEFAULT: Duration = Duration::from_secs(30);
@@ -260,6 +262,12 @@ async fn probe_container(
     let restarts_alone = !member.is_main() && fails_alone(&template.restart, template.container());
 
     let report = async |results: &ProbeResults| {
+        // The restart policy can change while the container runs.
+        let mut probes = probes.clone();
+        if let Ok(now) = node.task(&member.instance) {
+            probes.readiness_only |= template.container().has_advisory_check(&now.template.restart);
+        }
+
         let task_health =
             record_result(machine, member, &HealthRecord::new(results, &probes, restarts_alone));
         node.send_event(&member.instance, InstanceEvent::HealthChanged(task_health)).await;

@@ -8,13 +8,13 @@
 //!
 //! A single probe decides both readiness (whether the container can serve requests) and liveness
 //! (whether it must be restarted). If the container also has a `livenessProbe`, that probe alone
-//! decides liveness.
+//! decides liveness. The image's check decides only readiness.
 
 use std::fmt;
 use std::time::Duration;
 
 use dray_model::health::{Health, Hook, Probe};
-use dray_model::spec::Container;
+use dray_model::spec::{Container, RestartPolicy};
 use serde::{Deserialize, Serialize};
 
 /// Initial probe interval for a container that has just started. Balances how soon a quick starter
@@ -57,7 +57,11 @@ pub struct ContainerProbes {
 impl ContainerProbes {
     /// Returns a container's health probes. `image` is the `HEALTHCHECK` of its container image, if
     /// any.
-    pub fn of_container(container: &Container, image: Option<Probe>) -> ContainerProbes {
+    pub fn of_container(
+        container: &Container,
+        policy: &RestartPolicy,
+        image: Option<Probe>,
+    ) -> ContainerProbes {
         let live = container.liveness_probe.clone();
         let post_start = container.lifecycle.post_start.clone();
 
@@ -67,7 +71,8 @@ impl ContainerProbes {
                 Some(Health::Off) => None,
                 None => image,
             };
-            return ContainerProbes { ready, live, readiness_only: false, post_start };
+            let readiness_only = container.has_advisory_check(policy);
+            return ContainerProbes { ready, live, readiness_only, post_start };
         }
 
         // With a readiness probe, the image's check is unused, and the manifest's `healthcheck` can
@@ -438,27 +443,32 @@ mod tests {
         assert_eq!(pause(&checkup, 1_200), 10_000);
     }
 
+    fn container() -> Container {
+        serde_json::from_str(r#"{"name": "a", "image": "a"}"#).unwrap()
+    }
+
     #[test]
     fn readiness_probe_never_restarts() {
-        let mut container: Container =
-            serde_json::from_str(r#"{"name": "a", "image": "a"}"#).unwrap();
-        check(
-            &ContainerProbes::of_container(&container, probe(0)),
-            ProbeKind::Readiness,
-            "xxx",
-            "uui",
-        );
+        let policy = RestartPolicy::default();
+        let mut container = Container { readiness_probe: probe(0), ..container() };
+        let probes = ContainerProbes::of_container(&container, &policy, probe(0));
+        check(&probes, ProbeKind::Readiness, "xxxx", "uuuu");
 
-        container.readiness_probe = probe(0);
-        check(
-            &ContainerProbes::of_container(&container, probe(0)),
-            ProbeKind::Readiness,
-            "xxxx",
-            "uuuu",
-        );
         container.healthcheck = probe(0).map(Health::Probe);
+        let probes = ContainerProbes::of_container(&container, &policy, None);
+        check(&probes, ProbeKind::Liveness, "xxx", "uui");
+    }
 
-        check(&ContainerProbes::of_container(&container, None), ProbeKind::Liveness, "xxx", "uui");
+    #[test]
+    fn only_a_manifest_s_own_check_restarts() {
+        let own = Container { healthcheck: probe(0).map(Health::Probe), ..container() };
+        for (container, ignore_unhealthy, expected) in
+            [(container(), false, "rrruur"), (own.clone(), true, "rrruur"), (own, false, "rrriir")]
+        {
+            let policy = RestartPolicy { ignore_unhealthy, ..RestartPolicy::default() };
+            let probes = ContainerProbes::of_container(&container, &policy, probe(0));
+            check(&probes, ProbeKind::Readiness, ".xxxx.", expected);
+        }
     }
 
     #[test]

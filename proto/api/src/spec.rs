@@ -146,6 +146,8 @@ structs! {
         backoff = RestartPolicy::default().backoff,
         backoff_max = RestartPolicy::default().backoff_max,
         retries,
+        keep_files,
+        ignore_unhealthy,
     }
     Affinity { nodes, with, away_from, }
     NodeAffinity { require, prefer, }

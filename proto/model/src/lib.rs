@@ -8,6 +8,7 @@
 pub use ipnet::Ipv4Net;
 
 pub mod address;
+mod advisory_checks;
 pub mod assignment;
 pub mod backoff;
 pub mod balancer;

@@ -428,7 +428,8 @@ pub struct Container {
     /// Host directories that are mounted into the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_paths: Vec<HostPath>,
-    /// The probe for both readiness and liveness. Defaults to the image's HEALTHCHECK.
+    /// The probe for both readiness and liveness. Without it, the image's HEALTHCHECK decides
+    /// readiness.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healthcheck: Option<Health>,
     /// The probe that decides whether the container gets traffic, in place of `healthcheck`. Its
@@ -657,6 +658,12 @@ pub struct RestartPolicy {
     /// Maximum number of restarts on one node. `None` means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
+    /// Whether a container that restarts in place keeps the files outside its volumes.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub keep_files: bool,
+    /// Whether a container's `healthcheck` is advisory; see [`Container::has_advisory_check`].
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub ignore_unhealthy: bool,
 }
 
 impl RestartPolicy {
@@ -672,6 +679,8 @@ impl Default for RestartPolicy {
             backoff: Duration::from_secs(1),
             backoff_max: Duration::from_secs(60),
             retries: None,
+            keep_files: false,
+            ignore_unhealthy: false,
         }
     }
 }

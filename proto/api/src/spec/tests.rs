@@ -158,6 +158,8 @@ fn full() -> spec::WorkloadSpec {
                 backoff: Duration::from_millis(1500),
                 backoff_max: Duration::from_secs(90),
                 retries: Some(5),
+                keep_files: true,
+                ignore_unhealthy: true,
             },
             stop_signal: Some("INT".into()),
             termination_grace_period: Duration::from_secs(5),

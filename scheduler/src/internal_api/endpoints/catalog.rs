@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 
 use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::task::ContainerStatus;
 use dray_model::{DesiredState, Task, TaskPhase, TaskStatus};
 use dray_scheduler_core::{Change, State};
 
@@ -273,16 +274,27 @@ fn service_task(task: &Task, ready: bool) -> ServiceTask {
 }
 
 /// A workload's only task keeps its clients while its node is lost, because it may still be
-/// running.
+/// running. It also keeps them while an advisory check fails, as in Docker.
 fn is_ready(state: &State, task: &Task) -> bool {
     let is_alone =
         || state.workload(&task.id.workload).is_some_and(|workload| workload.wanted() == 1);
     let may_serve =
         task.observed.phase == TaskPhase::Unknown && !task.observed.unready && is_alone();
 
-    (task.observed.is_ready() || may_serve)
+    (task.observed.is_ready() || may_serve || (is_alone() && fails_only_advice(state, task)))
         && (!state.is_isolated(task) || is_alone())
         && task.desired == DesiredState::Run
+}
+
+/// Whether a task's containers run, and only advisory checks can make it unready.
+fn fails_only_advice(state: &State, task: &Task) -> bool {
+    let is_up = |container: &ContainerStatus| {
+        container.running || container.last_exit.is_some_and(|exit| exit.success())
+    };
+
+    is_running(task)
+        && task.observed.containers.iter().all(is_up)
+        && state.template_of(task).is_some_and(|template| template.has_only_advisory_checks())
 }
 
 /// Returns whether a task has no container that could still hold connections. A task on a lost node
