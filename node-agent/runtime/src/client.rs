@@ -9,6 +9,7 @@ mod container;
 mod delete;
 mod events;
 mod filesystems;
+mod kept_layer;
 mod pre_restore;
 
 use std::fs::{self, File};

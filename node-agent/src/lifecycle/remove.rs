@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
-use dray_model::assignment::Assignment;
+use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_runtime::remove_tree;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -28,8 +28,21 @@ pub(crate) enum Retention {
     /// Keep the current log as the previous run's log, and leave the volumes mounted. A complete
     /// sidecar is kept as it is, so that it doesn't run again.
     KeepLogsAndVolumes,
+    /// Like `KeepLogsAndVolumes`, and the next container starts with this one's files.
+    ReuseFiles,
     /// Delete the logs and release the volumes.
     KeepNothing,
+}
+
+impl Retention {
+    /// Returns what a task keeps when a container restarts in place.
+    pub(crate) fn for_restart(task: &TaskAssignment) -> Retention {
+        if task.template.restart.keep_files {
+            Retention::ReuseFiles
+        } else {
+            Retention::KeepLogsAndVolumes
+        }
+    }
 }
 
 /// Delay before retrying the failed removal of a task instance. The cause is usually brief, such as
@@ -134,13 +147,17 @@ pub(super) fn delete(
 ) -> Result<()> {
     let previous = previous_log_dir(machine, member);
     let current = log_dir(machine, member);
-    match retention {
-        Retention::KeepNothing => remove_tree(&previous)?,
-        Retention::KeepLogsAndVolumes if current.is_dir() => rotate_log(&current, &previous)?,
-        Retention::KeepLogsAndVolumes => {}
+    if retention == Retention::KeepNothing {
+        remove_tree(&previous)?;
+    } else if current.is_dir() {
+        rotate_log(&current, &previous)?;
     }
 
-    machine.runtime.delete(&runtime_id(member))?;
+    if retention == Retention::ReuseFiles {
+        machine.runtime.delete_but_keep_files(&runtime_id(member))?;
+    } else {
+        machine.runtime.delete(&runtime_id(member))?;
+    }
     Ok(remove_tree(&dump_dir(machine, member))?)
 }
 

@@ -167,8 +167,9 @@ async fn recreate_container(
 ) -> Result<Container> {
     let id = plan.member.instance.clone();
     let lease = wait_for_lease(lifecycle, task).await?;
+    let retention = Retention::for_restart(task);
     let replace = move |machine: &Machine| {
-        delete(machine, &plan.member, Retention::KeepLogsAndVolumes)?;
+        delete(machine, &plan.member, retention)?;
         let container = plan.create(machine)?;
         container.lease(lease)?;
         Ok(container)

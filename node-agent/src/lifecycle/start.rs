@@ -44,7 +44,7 @@ pub(crate) async fn start(
         return restart_main(lifecycle, &sidecar, task, start_reported).await;
     }
 
-    delete_containers(lifecycle, id, Retention::KeepLogsAndVolumes).await?;
+    delete_containers(lifecycle, id, Retention::for_restart(task)).await?;
     resume_replication(lifecycle, id, task).await?;
 
     lifecycle.machine.failpoint("starting").await?;

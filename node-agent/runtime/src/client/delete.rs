@@ -1,13 +1,14 @@
 //! Deletes a container and all of its resources. Idempotent, from any state and after any crash.
 
 use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::time::Duration;
 
 use dray_linux::error::{OsContext, OsError};
 use thiserror::Error;
 
 use super::Runtime;
-use crate::bundle::read_bundle;
+use crate::bundle::{Bundle, read_bundle};
 use crate::cgroup::CgroupError;
 use crate::id::InstanceId;
 use crate::pidfd::ProcessHandle;
@@ -34,22 +35,50 @@ impl Runtime {
     /// # Errors
     /// Fails if a resource could not be removed. The call can be retried.
     pub fn delete(&self, instance: &InstanceId) -> Result<(), DeleteError> {
-        let dir = self.instance_dir(instance);
+        if let Some(bundle) = self.end_processes(instance)? {
+            self.remove_filesystems(&bundle)?;
+        }
+        self.unmount_kept_layer(instance)?;
+
+        for dir in [self.instance_run_dir(instance), self.instance_dir(instance)] {
+            remove_tree(&dir).path_context("remove", &dir)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Runtime::delete`], but the next [`Runtime::create`] of the same name starts with this
+    /// container's writable layer.
+    ///
+    /// # Errors
+    /// As for [`Runtime::delete`].
+    pub fn delete_but_keep_files(&self, instance: &InstanceId) -> Result<(), DeleteError> {
+        if let Some(bundle) = self.end_processes(instance)? {
+            self.set_layer_aside(&bundle)?;
+        }
+        if !self.kept_layer_dir(instance).exists() {
+            return self.delete(instance);
+        }
+
         let run_dir = self.instance_run_dir(instance);
+        remove_tree(&run_dir).path_context("remove", &run_dir)?;
+
+        let dir = self.instance_dir(instance);
+        Ok(remove_all_but(&dir, &self.kept_layer_dir(instance)).path_context("empty", &dir)?)
+    }
+
+    /// Stops a container's shim and removes its cgroup. Returns its configuration, which alone has
+    /// the paths of its mounts.
+    fn end_processes(&self, instance: &InstanceId) -> Result<Option<Bundle>, DeleteError> {
         let failed = |cause| OsError::new(format!("stop the shim of {instance}"), cause);
         if let Some(shim) = self.stop_shim(instance).map_err(failed)? {
             reap(&shim).map_err(failed)?;
         }
 
-        // These go first, because only the spec file records their paths.
-        if let Some(bundle) = read_bundle(&dir) {
+        let bundle = read_bundle(&self.instance_dir(instance));
+        if let Some(bundle) = &bundle {
             bundle.cgroup.remove()?;
-            self.remove_filesystems(&bundle)?;
         }
-
-        remove_tree(&run_dir).path_context("remove", &run_dir)?;
-        remove_tree(&dir).path_context("remove", &dir)?;
-        Ok(())
+        Ok(bundle)
     }
 
     /// Asks a container's shim to kill the container and exit. An unresponsive shim is killed,
@@ -72,6 +101,18 @@ impl Runtime {
 
         Ok(shim)
     }
+}
+
+fn remove_all_but(dir: &Path, kept: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        if !entry.file_type()?.is_dir() {
+            std::fs::remove_file(entry.path())?;
+        } else if entry.path() != kept {
+            remove_tree(&entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 fn reap(shim: &ProcessHandle) -> io::Result<()> {

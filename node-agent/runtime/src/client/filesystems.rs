@@ -44,7 +44,8 @@ impl Runtime {
     /// Fails if the writable layer can't be created, a mount fails, or the shim has no prepared
     /// restore. The mounts made so far remain until [`Runtime::delete`].
     pub fn mount_for_restore(&self, bundle: &Bundle, minors: &[u32]) -> Result<(), CreateError> {
-        self.create_filesystems(bundle, minors)?;
+        create_layer(bundle)?;
+        self.mount_filesystems(bundle, minors)?;
         self.send_filesystems(bundle, &ShimRequest::Stage { permit: None })
     }
 
@@ -120,13 +121,7 @@ impl Runtime {
     /// # Errors
     /// Fails at the first mount or file that can't be removed. The call can be retried.
     pub fn remove_filesystems(&self, bundle: &Bundle) -> Result<(), OsError> {
-        for filesystem in bundle.filesystems() {
-            self.release(&filesystem.mount)?;
-        }
-        for private in bundle.layers.iter().filter(|layer| layer.starts_with(&bundle.writable_dir))
-        {
-            remove_mount(private).path_context("unmount", private)?;
-        }
+        self.unmount_all_but_layer(bundle)?;
 
         let layer = bundle.writable_layer();
         layer.unmount().map_err(io::Error::other).context("remove the writable layer")?;
@@ -136,9 +131,23 @@ impl Runtime {
         }
     }
 
+    pub(super) fn unmount_all_but_layer(&self, bundle: &Bundle) -> Result<(), OsError> {
+        for filesystem in bundle.filesystems() {
+            self.release(&filesystem.mount)?;
+        }
+        for private in bundle.layers.iter().filter(|layer| layer.starts_with(&bundle.writable_dir))
+        {
+            remove_mount(private).path_context("unmount", private)?;
+        }
+        Ok(())
+    }
+
     /// Mounts the file systems of a container that starts from its image.
     pub(super) fn mount_for_start(&self, bundle: &Bundle) -> Result<(), CreateError> {
-        self.create_filesystems(bundle, &bundle.device_minors)?;
+        if !self.take_kept_layer(bundle)? {
+            create_layer(bundle)?;
+        }
+        self.mount_filesystems(bundle, &bundle.device_minors)?;
 
         for tmpfs in bundle.filesystems().iter().filter(|filesystem| !filesystem.is_root()) {
             skip_reserved_inodes(&tmpfs.mount).path_context("create a file in", &tmpfs.mount)?;
@@ -183,10 +192,7 @@ impl Runtime {
         Ok(())
     }
 
-    fn create_filesystems(&self, bundle: &Bundle, minors: &[u32]) -> Result<(), CreateError> {
-        create_dir(&bundle.writable_dir, 0o700)?;
-        bundle.writable_layer().create_writable(bundle.writable_bytes)?;
-
+    fn mount_filesystems(&self, bundle: &Bundle, minors: &[u32]) -> Result<(), CreateError> {
         let mounted = self.mount_all(bundle, minors).map_err(io::Error::other);
         Ok(mounted.context("mount the container's file systems")?)
     }
@@ -226,6 +232,11 @@ impl Runtime {
         let _chooser = self.device_numbers.chooser();
         remove_mount(mount).path_context("unmount", mount)
     }
+}
+
+fn create_layer(bundle: &Bundle) -> Result<(), CreateError> {
+    create_dir(&bundle.writable_dir, 0o700)?;
+    Ok(bundle.writable_layer().create_writable(bundle.writable_bytes)?)
 }
 
 fn open_writable_layer(bundle: &Bundle) -> Result<(), CreateError> {
