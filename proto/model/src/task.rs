@@ -43,7 +43,7 @@ pub struct Task {
     /// it from its container image. Cleared once the task has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<CheckpointName>,
-    /// Whether the task is being stopped only to be restored after its node's reboot. Its count of
+    /// Whether the task is being stopped only to start again after its node's reboot. Its count of
     /// restarts then continues. Cleared once the task is placed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rebooted: bool,

@@ -12,6 +12,7 @@ use super::abort::abort_where;
 use super::checkpoint_restore::restore_checkpoints_after_reboot;
 use super::checkpoints::fail_where;
 use super::cluster_version::init_witnesses;
+use super::restart::restart_services_after_reboot;
 use super::volume_replicas::with_replica_resync_due;
 use super::{daemons, draining, stale_assumption};
 use crate::outcome::{OpResult, Reply};
@@ -99,6 +100,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     if has_rebooted {
         mark_finishing_as_exited(state, &name);
         restore_checkpoints_after_reboot(state, &name);
+        restart_services_after_reboot(state, &name);
         record_reboot(state, &old);
         resync_replicas_on(state, &name);
     }

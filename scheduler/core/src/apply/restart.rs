@@ -4,14 +4,16 @@
 //! confirmed the stop. So it never runs twice, keeps its volumes, and loses a pause. Like a user's
 //! migration, a restart ignores the disruption budget.
 
-use dray_model::ids::TaskId;
-use dray_model::{DesiredState, Task};
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::spec::RestartMode;
+use dray_model::{DesiredState, Task, TaskPhase};
 
 use super::tasks;
 use crate::outcome::{OpResult, Reply};
 use crate::place::waiting::reason;
 use crate::refusal::{Refusal, RestartBlocker};
 use crate::state::State;
+use crate::version::ClusterVersion;
 
 pub(super) fn apply(state: &mut State, id: &TaskId) -> OpResult {
     let task = state.require_task(id)?;
@@ -29,6 +31,32 @@ pub(super) fn apply(state: &mut State, id: &TaskId) -> OpResult {
 
     state.info(id, "Restarting", "requested by a user");
     tasks::stop(state, id)
+}
+
+/// Starts again the services on a rebooted node that its agent wouldn't restart. A restart policy
+/// is about the container's own exits, and these ended with their machine.
+pub(super) fn restart_services_after_reboot(state: &mut State, node: &NodeName) {
+    if state.cluster_version() < ClusterVersion::V2 {
+        return;
+    }
+
+    let tasks = state.tasks_on(node).filter(|task| is_service_without_restarts(state, task));
+    let interrupted = tasks.filter(|task| {
+        matches!(task.observed.phase, TaskPhase::Running | TaskPhase::Unknown)
+            && task.desired == DesiredState::Run
+            && find_blocker(state, task).is_none()
+    });
+
+    for id in interrupted.map(|task| task.id.clone()).collect::<Vec<_>>() {
+        if tasks::stop(state, &id).is_ok() {
+            state.edit_task(&id, |task| task.rebooted = true);
+        }
+    }
+}
+
+fn is_service_without_restarts(state: &State, task: &Task) -> bool {
+    state.workload(&task.id.workload).is_some_and(|workload| !workload.spec.kind.is_job())
+        && state.template_of(task).is_some_and(|own| own.restart.mode == RestartMode::Never)
 }
 
 /// Returns why a stopped task wouldn't start again, or would start as something else.
