@@ -177,6 +177,9 @@ fn manifest(
 ) -> Manifest {
     let mut manifest = document(main.node, "Workload", &group.name, &cx.merged.name);
     let mut spec = cx.convert_service(deploy::STEPS, main);
+    if group.active().any(|service| group.is_sidecar(service)) {
+        merge(&mut spec, cx.convert_service(&[deploy::restart_for_sidecars], main));
+    }
     let converted = network::convert(cx, group, groups, &mut spec);
     cx.report.ok_or_record(converted);
     // Charge the generated spec to the conversion's size budget.

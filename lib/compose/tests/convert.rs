@@ -147,7 +147,13 @@ fn converts_container_keys() {
 #[test]
 fn converts_workload_keys() {
     for (keys, field, wanted) in [
-        ("restart: on-failure:3", "/template/restart", json!({"mode": "onFailure", "retries": 3})),
+        (
+            "restart: on-failure:3",
+            "/template/restart",
+            json!({"mode": "onFailure", "retries": 3, "keepFiles": true, "ignoreUnhealthy": true}),
+        ),
+        ("user: me", "/template/restart/mode", json!("never")),
+        ("healthcheck: {test: [CMD, check]}", "/template/restart/mode", json!("never")),
         (
             "deploy: {update_config: {parallelism: 0, delay: 5s, monitor: 20s, order: start-first, failure_action: pause}}",
             "/update",
@@ -178,7 +184,7 @@ fn services_that_share_a_volume_keep_their_restart_modes() {
         ("restart: 'no'", "restart: always", "b", "always", "never"),
         ("deploy: {restart_policy: {condition: none}}", "user: me", "b", "onFailure", "never"),
         ("restart: always", "restart: on-failure, expose: [80]", "a", "always", "onFailure"),
-        ("restart: always", "user: me", "a", "always", "onFailure"),
+        ("restart: always", "user: me", "a", "always", "never"),
         ("restart: 'no'", "restart: 'no'", "a", "never", "never"),
         ("restart: always", "restart: 'on-failure:3'", "a", "always", "onFailure"),
         ("restart: always", "restart: 'no'", "a", "always", "never"),

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dray_api::Object as _;
+use dray_model::Node;
 use dray_model::object::key;
 use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
@@ -158,6 +159,7 @@ impl Deployment {
                 let is_compose_service = self.project.service(position).is_some();
                 if is_compose_service {
                     self.rerun_if_failed(workload).await?;
+                    self.start_exited(workload.name()).await?;
                 }
                 applied.push(workload.clone());
             }
@@ -202,6 +204,26 @@ impl Deployment {
             }
         }
         results
+    }
+
+    /// Starts the tasks of a service that have exited for good, as `docker compose up` does.
+    async fn start_exited(&self, name: &str) -> Result<(), Status> {
+        let state = self.api.stale_snapshot();
+        let workload = name.parse().ok().and_then(|name| state.workload(&name));
+        let Some(service) = workload.filter(|one| !one.spec.kind.is_job()) else { return Ok(()) };
+
+        for task in state.tasks_of(&service.name) {
+            let is_reachable = state.node_of(task).is_some_and(Node::is_ready);
+            if state.is_done(task) && service.wants(task.id.slot) && is_reachable {
+                let restart = Op::RestartTask { task: task.id.clone() };
+                self.api.write(restart, WriteOptions::default()).await?;
+
+                let note = format!("starting task/{} again because it has exited", task.id);
+                self.out.report(Message::Note(note)).await?;
+            }
+        }
+
+        Ok(())
     }
 
     /// Reruns a job whose last run has failed. Otherwise the services that depend on it could never

@@ -65,9 +65,8 @@ const PULL_POLICIES: [(&str, &str); 8] = [
 
 /// Docker's default `interval` and `timeout` for a health check.
 const DEFAULT_HEALTH_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum health check start period. Dray stops unhealthy containers but Docker never does, so
-/// many Compose files give a database too little time to start. Five minutes are generous for
-/// initializing one.
+/// Minimum health check start period, in which the check runs more often until it first succeeds.
+/// Five minutes are generous for initializing a database.
 const START_PERIOD_MIN: Duration = Duration::from_secs(300);
 /// Maximum `failureThreshold` of a probe. The same as the model's `FAILURES_MAX`.
 const FAILURE_THRESHOLD_MAX: u64 = 100;
@@ -315,7 +314,6 @@ fn probe(check: &Node, command: Node) -> Result<Node> {
     };
     let interval = nonzero_duration("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
     let timeout = nonzero_duration("timeout")?;
-    // Unlike Docker, Dray stops unhealthy containers, so it allows a minimum time for starting.
     let start_period = nonzero_duration("start_period")?.unwrap_or_default().max(START_PERIOD_MIN);
 
     // A probe's timeout can't exceed its interval. A configured timeout raises the interval, while

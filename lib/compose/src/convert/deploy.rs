@@ -81,14 +81,24 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
 }
 
 fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
-    let node = service.node;
-    let policy = match written_restart(node)? {
-        Some(policy) => policy,
-        None if spec.text_at("type")? == Some("job") => node.with_keys(&[("mode", "never")]),
-        None => default_restart(node),
-    };
+    let mut policy = restart_policy(service.node)?;
+    policy.set("keepFiles", service.node.with_plain(true));
+    policy.set("ignoreUnhealthy", service.node.with_plain(true));
     spec.set("template.restart", policy);
 
+    Ok(())
+}
+
+/// Lets a main service without a restart policy restart on failure. Its exit would otherwise stop
+/// the task's sidecars for good.
+pub(super) fn restart_for_sidecars(
+    _: &mut Context<'_>,
+    service: &Service<'_>,
+    spec: &mut Node,
+) -> Result {
+    if written_restart(service.node)?.is_none() {
+        spec.set("template.restart.mode", service.node.with_text("onFailure"));
+    }
     Ok(())
 }
 
@@ -98,7 +108,7 @@ pub(super) fn sidecar_restart(
     service: &Service<'_>,
     container: &mut Node,
 ) -> Result {
-    let policy = written_restart(service.node)?.unwrap_or_else(|| default_restart(service.node));
+    let policy = restart_policy(service.node)?;
     container.set("restartPolicy", policy.required("mode")?.clone());
 
     if let Some(retries) = policy.find("retries") {
@@ -118,11 +128,8 @@ fn written_restart(service: &Node) -> Result<Option<Node>> {
     }
 }
 
-/// Docker wouldn't restart the container. But Dray stops unhealthy containers, which must then be
-/// restarted.
-fn default_restart(service: &Node) -> Node {
-    let mode = if service.find("healthcheck.test").is_some() { "always" } else { "onFailure" };
-    service.with_keys(&[("mode", mode)])
+fn restart_policy(service: &Node) -> Result<Node> {
+    Ok(written_restart(service)?.unwrap_or_else(|| service.with_keys(&[("mode", "never")])))
 }
 
 /// Converts Compose's short `restart` syntax, such as `always` or `on-failure:3`, to a restart
