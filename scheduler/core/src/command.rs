@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::hash::digest_of;
 use crate::membership::MembershipChange;
 use crate::outcome::{BlockedTask, Change};
+use crate::spec_version;
 use crate::state::{HeldNode, State};
 use crate::trust::TrustChange;
 use crate::version::ClusterVersion;
@@ -703,10 +704,16 @@ impl Op {
     /// An operation needs the version that added its variant, and that of each newer field or enum
     /// value that it carries. An older scheduler stops at an entry that it can't fully decode.
     pub fn min_version(&self) -> ClusterVersion {
-        let own = if matches!(self, Op::TestNextVersion) {
-            ClusterVersion::TEST_NEXT
-        } else {
-            ClusterVersion::FIRST
+        #[expect(clippy::wildcard_enum_match_arm, reason = "the others are as old as Dray")]
+        let own = match self {
+            Op::TestNextVersion => ClusterVersion::TEST_NEXT,
+            Op::ApplyWorkload { spec, .. } => spec_version::min_version(spec),
+            Op::ImportCheckpoint(imported) => spec_version::min_version(&imported.subject.spec),
+            Op::ImportImage(image) if !image.volumes.is_empty() => ClusterVersion::V2,
+            Op::Report(report) if report.images.iter().any(|image| !image.volumes.is_empty()) => {
+                ClusterVersion::V2
+            }
+            _ => ClusterVersion::FIRST,
         };
         self.nested().iter().map(Op::min_version).fold(own, Ord::max)
     }

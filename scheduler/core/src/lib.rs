@@ -35,6 +35,7 @@ pub mod plan;
 pub mod quota;
 pub mod refusal;
 pub mod signal;
+pub mod spec_version;
 pub mod state;
 #[cfg(test)]
 mod testing;

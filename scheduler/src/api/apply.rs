@@ -18,6 +18,7 @@ use dray_model::{VolumeId, WorkloadName};
 use dray_proto::v1 as wire;
 use dray_scheduler_core::apply::{assume_reassigned, changed_object_fields};
 use dray_scheduler_core::command::{Precondition, SecretWrite};
+use dray_scheduler_core::spec_version::limit_to;
 use dray_scheduler_core::{Op, Reply, State, WorkloadChange};
 use futures::{StreamExt, stream};
 pub(super) use origin::Origin;
@@ -149,12 +150,13 @@ impl Api {
 
         // Wrap the single step in a transaction, as the ordinary path does. A retry of this request
         // may take the ordinary path, and its request ID must stand for the same operation there.
-        let op = Op::Transaction { steps: vec![self.write_op(item, options)?] };
+        let mut warnings = Vec::new();
+        let op = Op::Transaction { steps: vec![self.write_op(item, options, &mut warnings)?] };
         let written =
             self.write_authorized(&before, op, options.write.clone(), Some(precondition)).await?;
         let Ok((state, Reply::Transaction { mut replies })) = written else { return Ok(None) };
 
-        let applied = self.render_result(&before, &state, item, replies.remove(0), Vec::new())?;
+        let applied = self.render_result(&before, &state, item, replies.remove(0), warnings)?;
         Ok(Some((state, applied)))
     }
 
@@ -194,7 +196,7 @@ impl Api {
         let mut warnings = self.pull_and_check(items, origin, &options, progress).await?;
 
         let order = write_order(items);
-        let steps = order.iter().map(|&i| self.write_op(&items[i], &options));
+        let steps = order.iter().map(|&i| self.write_op(&items[i], &options, &mut warnings[i]));
         let transaction = Op::Transaction { steps: steps.collect::<Result<_, _>>()? };
 
         // The pulls may have taken long, and the caller's access may have been revoked meanwhile.
@@ -328,12 +330,18 @@ impl Api {
         (i, self.check_startable(state, &workload.name, &workload.spec.template).await)
     }
 
-    /// Returns the operation that writes one document.
-    fn write_op(&self, item: &Item, options: &ApplyOptions) -> Result<Op, Status> {
+    /// Returns the operation that writes one document, and adds to the document's `warnings`.
+    fn write_op(
+        &self,
+        item: &Item,
+        options: &ApplyOptions,
+        warnings: &mut Vec<String>,
+    ) -> Result<Op, Status> {
         let op = match &item.object {
             Checked::Workload(workload) => {
                 let CheckedWorkload { name, labels, mut spec } = CheckedWorkload::clone(workload);
                 spec.template.fill_in_cpu_baseline(self.cluster.cpu_baseline());
+                warnings.extend(limit_to(self.stale_snapshot().cluster_version(), &mut spec));
                 Op::ApplyWorkload { name, labels, spec: spec.into() }
             }
             Checked::Secret(CheckedSecret { id, entries }) => {
