@@ -109,7 +109,7 @@ impl Harness {
     /// apply|restart|delete NAME, scale NAME N    [replicas= memory= image= mode= loss= volume=PATH size= copies= select=k:v etag= id=
     /// publish=PORT allow=NAME,NAME]
     /// unvolume VOLUME, attach VOLUME TO  deletes a volume; renames it [delete NAME volumes=yes]
-    ///                                    [at-once= min-ready= failing=rollback|pause]
+    ///                                    [at-once= min-ready= failing=rollback|pause|alwaysrollback]
     /// secret NAME KEY:NUMBER,.. [mode=Merge|Create], unsecret NAME, pins, fetches NODE NAME/KEY [apply NAME file=NAME/KEY live=NAME/KEY]
     /// manifest NAME JSON                 applies a spec given in the Raft log's JSON format
     /// transaction COMMAND; COMMAND; ..   applies all of the commands or none
@@ -521,6 +521,14 @@ impl Harness {
             about.labels = args.labels("labels");
         }
 
+        for path in args.list("host-paths") {
+            about.capabilities.host_paths.insert(path, true);
+        }
+        for path in args.list("shares") {
+            about.capabilities.host_paths.insert(path.clone(), true);
+            about.capabilities.shares.insert(path, "server:/export".into());
+        }
+
         let boot_id = args.key("boot").unwrap_or("1").into();
         Op::RegisterNode { name: name(args.at(1)), info: Box::new(NodeInfo { boot_id, ..about }) }
     }
@@ -840,10 +848,13 @@ let keep = args.key("keep-for");
                 "files": secrets::files(args),
                 "resources": {"requests": requests, "limits": {"memory": args.key("limit")}},
                 "volumes": volumes(args),
+                "hostPaths": args.key("host-path").map(|path| serde_json::json!({"path": path, "mountPath": "/host", "readOnly": args.key("read-only").is_some()}))
+                    .into_iter().collect::<Vec<_>>(),
                 "ports": args.key("publish").map(|port| serde_json::json!({"port": 80, "publish": port.parse::<u16>().unwrap()}))
                     .into_iter().collect::<Vec<_>>(),
             }],
             "nodeSelector": args.labels("select"),
+            "restart": {"mode": args.key("restart").unwrap_or("always")},
             "terminationGracePeriod": args.key("grace").unwrap_or("10s"),
         },
         "allowFrom": args.key("allow").map(|names| names.split(',').collect::<Vec<_>>()),

@@ -55,6 +55,10 @@ macro_rules! scripts {
 
 scripts!(
     operating,
+    image_volumes,
+    host_paths,
+    written_data,
+    reboot_without_restarts,
     daemon_volumes,
     undo_to_volumes,
     overtaking,

@@ -273,6 +273,7 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
 
 pub(crate) fn volume(v: &Volume) -> String {
     let used = if v.used { "used" } else { "new" };
+    let used = if v.ephemeral { &format!("{used}, ephemeral") } else { used };
     let replica = |kind: &str, copy: &dray_model::VolumeReplica| {
         let at = copy.at_ms.map_or("empty".into(), |at_ms| format!("of {at_ms}"));
         format!(

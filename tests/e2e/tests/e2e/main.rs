@@ -53,6 +53,7 @@ mod read_only;
 mod recovery;
 mod registries;
 mod rollback;
+mod safe_defaults;
 mod scheduler_data_loss;
 mod secrets;
 mod service_names;
