@@ -47,7 +47,7 @@ Examples:
   clusterctl checkpoint restore redis-0-57 --no-wait
 
   # Start a new workload from a checkpoint
-  clusterctl checkpoint restore redis-0-57 --as redis-copy
+  clusterctl checkpoint restore redis-0-57 --as redis-copy --allow-shared-random-state
 
 Without --as, the task is stopped if it is running, then restored with the checkpoint's memory,
 files and volumes. It keeps its IP address. With --as, the original task is unaffected, and the new
@@ -87,6 +87,10 @@ enum Command {
         /// migration.allowFileRenumbering in the new workload
         #[arg(long, requires = "as_workload")]
         allow_file_renumbering: bool,
+        /// Accept that the new workload may generate the same keys, tokens and IDs as the original,
+        /// because it gets the state of the original's random number generators. Required by --as
+        #[arg(long, requires = "as_workload")]
+        allow_shared_random_state: bool,
         #[command(flatten)]
         wait: WaitFlags,
         /// Validate the request without making changes
@@ -127,13 +131,21 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create(args) => create::run(args, client, out).await,
-        Command::Restore { name, as_workload, allow_file_renumbering, wait, dry_run } => {
+        Command::Restore {
+            name,
+            as_workload,
+            allow_file_renumbering,
+            allow_shared_random_state,
+            wait,
+            dry_run,
+        } => {
             // A new workload belongs to the checkpoint's namespace. If `as_workload` is empty, the
             // original task is restored.
             let request = RestoreCheckpointRequest {
                 as_workload: name_in_namespace_of(name, ObjectKind::Workload, as_workload)?,
                 name: name.clone(),
                 allow_file_renumbering: *allow_file_renumbering,
+                allow_shared_random_state: *allow_shared_random_state,
                 request_id: request_id(),
                 validate_only: *dry_run,
                 ..Default::default()

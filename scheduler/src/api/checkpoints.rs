@@ -34,6 +34,12 @@ use crate::cluster::RpcResult;
 /// endless upload.
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
+/// Why a copy of a task needs consent.
+const SHARED_RANDOM_STATE: &str = "a copy gets the state of the original's random number \
+    generators, so both may generate the same keys, tokens and IDs; start the workload from its \
+    manifest instead, or accept that with --allow-shared-random-state (`allow_shared_random_state` \
+    in the API)";
+
 impl CheckpointService for Api {
     type ExportCheckpointStream = ResponseStream<wire::Chunk>;
 
@@ -83,6 +89,7 @@ impl CheckpointService for Api {
             name,
             as_workload,
             allow_file_renumbering,
+            allow_shared_random_state,
             etag,
             request_id,
             validate_only,
@@ -90,6 +97,10 @@ impl CheckpointService for Api {
         let name = wire::Checkpoint::id(&name)?;
 
         let as_workload = parse_optional(&as_workload, "as_workload")?;
+        if as_workload.is_some() && !allow_shared_random_state {
+            return Err(invalid("as_workload", SHARED_RANDOM_STATE));
+        }
+
         let op = if_match(
             wire::Checkpoint::change(&name),
             &etag,

@@ -550,6 +550,15 @@ async fn checkpoint_import_and_export_are_relayed() {
     }
     assert_eq!(received, b"beforesha256:c");
 
+    let copy = wire::RestoreCheckpointRequest {
+        name: "before".into(),
+        as_workload: "copy".into(),
+        ..Default::default()
+    };
+    let refused = client.restore_checkpoint(copy).await.unwrap_err();
+    assert_eq!(violations(&refused)[0].field, "as_workload");
+    assert!(refused.message().contains("allow_shared_random_state"), "{refused}");
+
     let again = client.import_checkpoint(file("before")).await.unwrap_err();
     assert_eq!(Reason::of(&again), Some(Reason::AlreadyExists));
     let unknown = client.export_checkpoint(named("after")).await.err().unwrap();

@@ -248,7 +248,8 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
             .check()
             .context("state check failed after the rollback")?;
         cluster.ctl(&["checkpoint", "import", &file.to_string_lossy(), "--name", "third"])?;
-        cluster.ctl(&["checkpoint", "restore", "--no-wait", "third", "--as", "twin"])?;
+        let copy = ["checkpoint", "restore", "--no-wait", "third", "--as", "twin"];
+        cluster.ctl(&[&copy[..], &["--allow-shared-random-state"]].concat())?;
 
         let one = cluster.wait_running("load-0")?;
         let twin = cluster.wait_running("twin-0")?;

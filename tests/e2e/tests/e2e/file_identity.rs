@@ -98,7 +98,16 @@ fn checkpoint_keeps_device_numbers_in_place_but_not_in_a_copy() -> Result<()> {
         cluster.ctl(&["checkpoint", "restore", "saved", "--wait", "--timeout", "60s"])?;
         check_unchanged(cluster, &before)?;
 
-        let copy = ["checkpoint", "restore", "saved", "--wait", "--timeout", "60s", "--as"];
+        let copy = [
+            "checkpoint",
+            "restore",
+            "saved",
+            "--wait",
+            "--timeout",
+            "60s",
+            "--allow-shared-random-state",
+            "--as",
+        ];
         let refused = format!("{:?}", cluster.ctl_output(&[&copy[..], &["copy"]].concat(), b"")?);
         ensure!(refused.contains("--allow-file-renumbering"), "{refused}");
 

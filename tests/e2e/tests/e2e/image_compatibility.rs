@@ -69,6 +69,7 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
                 name,
                 "--as",
                 &format!("{name}-copy"),
+                "--allow-shared-random-state",
                 "--wait",
             ])?;
 

@@ -236,7 +236,14 @@ fn checkpoint_includes_log() -> Result<()> {
         cluster.ctl(&["checkpoint", "create", "counter-0", "--name", "then", "--leave-running"])?;
 
         let after = log("counter-0")?;
-        cluster.ctl(&["checkpoint", "restore", "then", "--as", "copy", "--wait"])?;
+        cluster.ctl(&[
+            "checkpoint",
+            "restore",
+            "then",
+            "--as",
+            "copy",
+            "--allow-shared-random-state",
+        ])?;
         let copy = grows("copy-0", after.lines().count())?;
         ensure!(copy.starts_with(&before), "{copy:?} doesn't start with {before:?}");
         for (line, number) in copy.lines().zip(1..) {

@@ -223,7 +223,14 @@ fn nothing_crosses(cluster: &Cluster) -> Result<()> {
 
     refused(
         cluster,
-        &["checkpoint", "restore", "saved.shop", "--as", "thief.default"],
+        &[
+            "checkpoint",
+            "restore",
+            "saved.shop",
+            "--as",
+            "thief.default",
+            "--allow-shared-random-state",
+        ],
         "",
         "not in the namespace shop",
     )
