@@ -23,7 +23,7 @@ const JSON_MESSAGES: [(&str, &str); 8] = [
 ];
 
 /// The messages that get no derived `Debug`, because their secrets must never appear in logs.
-const MESSAGES_WITH_SECRETS: [&str; 16] = [
+const MESSAGES_WITH_SECRETS: [&str; 17] = [
     ".dray.v1.RegistrySettings",
     ".dray.v1.Secret",
     ".dray.v1.SecretValues",
@@ -36,6 +36,7 @@ const MESSAGES_WITH_SECRETS: [&str; 16] = [
     ".dray.v1.CreateTokenResponse",
     ".dray.v1.CreateJoinTokenResponse",
     ".dray.v1.ClusterKeyFile",
+    ".dray.internal.v1.CheckpointKeys",
     ".dray.internal.v1.JoinTokenContents",
     ".dray.internal.v1.JoinRequest",
     ".dray.internal.v1.SchedulerSetup",

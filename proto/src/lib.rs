@@ -32,6 +32,9 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub const COMMENTED_DESCRIPTORS: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/commented.descriptors"));
 
+/// The header in which a scheduler gives a node the key of a checkpoint that it imports.
+pub const CHECKPOINT_KEY_HEADER: &str = "dray-checkpoint-key-bin";
+
 /// Implements `Debug` without any field, so that passwords and secret values never appear in logs.
 macro_rules! opaque_debug {
     ($package:ident: $($message:ident),+) => {$(
@@ -45,7 +48,7 @@ macro_rules! opaque_debug {
 opaque_debug!(v1: RegistrySettings, Secret, SecretValues, ApplyRequest, EnableIngressRequest);
 opaque_debug!(v1: ApplyComposeRequest, DeleteComposeRequest, ComposeAttachment, ComposeFile);
 opaque_debug!(v1: CreateTokenResponse, CreateJoinTokenResponse, ClusterKeyFile);
-opaque_debug!(internal: JoinTokenContents, JoinRequest, SchedulerSetup);
+opaque_debug!(internal: CheckpointKeys, JoinTokenContents, JoinRequest, SchedulerSetup);
 
 mod generated {
     #![allow(

@@ -78,6 +78,20 @@ pub struct CheckpointSubject {
     pub image_digest: Option<String>,
     /// The earlier checkpoint that this one builds on, if this one is incremental.
     pub base: Option<CheckpointName>,
+    /// Identifies the key that encrypts the checkpoint's file on the nodes. `None` if the file is
+    /// plain text, because the cluster was at version 1 when it was written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<CheckpointKeyId>,
+}
+
+/// What the schedulers derive a checkpoint's key from, besides its name. It isn't secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointKeyId {
+    /// The number of the cluster key. A rotation keeps the earlier ones.
+    pub key_number: u32,
+    /// When the key was chosen, in Unix milliseconds, so that a name that is used again gets
+    /// another key.
+    pub chosen_ms: u64,
 }
 
 /// The lifecycle phase of a checkpoint.

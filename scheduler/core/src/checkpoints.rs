@@ -69,6 +69,16 @@ pub(crate) fn over_replicated(state: &State) -> BTreeMap<CheckpointName, BTreeSe
     surplus.map(|(name, nodes)| (name.clone(), nodes.into_iter().cloned().collect())).collect()
 }
 
+/// Whether a node may have the keys of a checkpoint and of its bases: only while it takes that
+/// checkpoint, or restores a task from it. Holding the file isn't enough.
+pub fn may_decrypt(state: &State, node: &NodeName, checkpoint: &Checkpoint) -> bool {
+    let takes = checkpoint.phase == CheckpointPhase::Taking && checkpoint.node == *node;
+    let mut restoring = state.restoring();
+    takes
+        || restoring
+            .any(|(task, name)| *name == checkpoint.name && task.node.as_ref() == Some(node))
+}
+
 /// Whether a ready node holds the checkpoint's file.
 fn has_holder(state: &State, checkpoint: &Checkpoint) -> bool {
     checkpoint.holders.iter().any(|name| state.is_ready(name))

@@ -1,6 +1,8 @@
 //! `CheckpointService`. Checkpoint files are streamed to and from one node in chunks, with
 //! backpressure.
 
+mod keys;
+
 use std::net::SocketAddr;
 
 use dray_model::Node;
@@ -118,11 +120,14 @@ impl CheckpointService for Api {
     ) -> RpcResult<Self::ExportCheckpointStream> {
         let name: CheckpointName = parse_field(&request.into_inner().name, "name")?;
         self.require_access_to(&format!("checkpoint/{name}"))?;
-        let (node, address, digest) =
-            self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
+        let state = self.snapshot().await?;
+        let checkpoint = restorable(&state, &name).map_err(refusal_status)?;
+        let (node, address, digest) = export_source(&state, checkpoint).map_err(refusal_status)?;
+        let keys = Some(self.chain_keys(&state, checkpoint)?);
+        drop(state);
         self.audit_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
 
-        let request = FetchCheckpointRequest { name: name.into(), digest };
+        let request = FetchCheckpointRequest { name: name.into(), digest, keys };
         let response = self.agents.stream_client(&node, address)?.export_checkpoint(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(prefix_errors_with_node(chunks, node.to_string())))
@@ -235,23 +240,24 @@ impl Kind for wire::Checkpoint {
 
 /// Chooses the node to export a checkpoint from. Prefers a ready node that has the checkpoint and
 /// all earlier ones that it builds on, then one that has the checkpoint's file and can fetch the
-/// rest.
+/// rest. The node gets the keys, so among equals, the one that took the checkpoint is chosen.
 ///
 /// Returns the node's name, its agent's address, and the digest of the checkpoint's file.
 fn export_source(
     state: &State,
-    name: &CheckpointName,
+    checkpoint: &Checkpoint,
 ) -> Result<(NodeName, SocketAddr, String), Refusal> {
-    let checkpoint = restorable(state, name)?;
     let missing_files = |node: &Node| {
         chain(state, checkpoint).filter(|link| !link.holders.contains(&node.name)).count()
     };
 
     let holders = checkpoint.holders.iter().filter_map(|name| state.node(name));
-    let best = holders.filter(|node| node.is_ready()).min_by_key(|node| missing_files(node));
+    let best = holders
+        .filter(|node| node.is_ready())
+        .min_by_key(|node| (missing_files(node), node.name != checkpoint.node));
     let Some(node) = best else {
         return Err(Refusal::CheckpointUnavailable {
-            name: name.clone(),
+            name: checkpoint.name.clone(),
             nodes: "the last node with the file just became unavailable".into(),
         });
     };

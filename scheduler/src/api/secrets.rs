@@ -196,6 +196,14 @@ impl NodeSecretService for Api {
 
         self.content(&source, values).map(Response::new)
     }
+
+    async fn fetch_checkpoint_keys(
+        &self,
+        request: Request<dray_proto::internal::FetchCheckpointKeysRequest>,
+    ) -> RpcResult<dray_proto::internal::CheckpointKeys> {
+        let node = auth::node(&request)?;
+        self.checkpoint_keys_for(&node, &request.get_ref().name).await.map(Response::new)
+    }
 }
 
 impl Api {

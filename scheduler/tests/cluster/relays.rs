@@ -265,7 +265,7 @@ impl PeerService for FakePeer {
         &self,
         request: Request<internal::FetchCheckpointRequest>,
     ) -> Result<Response<Self::ExportCheckpointStream>, Status> {
-        let internal::FetchCheckpointRequest { name, digest } = request.into_inner();
+        let internal::FetchCheckpointRequest { name, digest, .. } = request.into_inner();
         let pieces = [name, digest].map(|text| Ok(wire::Chunk { data: text.into_bytes().into() }));
         Ok(Response::new(Box::pin(tokio_stream::iter(pieces))))
     }

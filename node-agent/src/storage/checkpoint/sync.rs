@@ -173,7 +173,8 @@ async fn fetch(
     let mut peer = PeerServiceClient::new(
         checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?,
     );
-    let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
+    let request =
+        FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone(), keys: None };
     let mut chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?.into_inner();
     let temp_file = checkpoints.store.temp_file()?;
     let mut output = create_private_file(&temp_file)?;

@@ -27,6 +27,7 @@ fn subject() -> CheckpointSubject {
         ip: [10, 88, 0, 9].into(),
         image_digest: None,
         base: None,
+        key: None,
     }
 }
 

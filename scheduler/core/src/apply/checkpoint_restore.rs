@@ -188,6 +188,7 @@ mod tests {
     use dray_model::spec::NodeLossPolicy;
 
     use super::*;
+    use crate::checkpoints::may_decrypt;
     use crate::command::{CheckpointRequest, NodeReport, Op};
     use crate::testing::{cluster, node_info, place_task, run, workload_spec};
 
@@ -202,6 +203,63 @@ mod tests {
         run(state, Op::Report(NodeReport { tasks, ..NodeReport::empty(node, session) })).unwrap();
     }
 
+    fn request_checkpoint(state: &mut State, id: &TaskId, name: &CheckpointName) {
+        let request = CheckpointRequest {
+            task: id.clone(),
+            name: Some(name.clone()),
+            leave_running: true,
+            base: None,
+            origin: CheckpointOrigin::User,
+        };
+        run(state, Op::CreateCheckpoint(request)).unwrap();
+    }
+
+    fn taken() -> CheckpointEvent {
+        let file = CheckpointFile { digest: "sha256:b".into(), size_bytes: 1, at_ms: 1 };
+        CheckpointEvent::Taken { file, stats: CheckpointStats::default() }
+    }
+
+    fn report_checkpoint(
+        state: &mut State,
+        node: &NodeName,
+        name: &CheckpointName,
+        event: CheckpointEvent,
+    ) {
+        let checkpoints = vec![CheckpointReport { checkpoint: name.clone(), event }];
+        let empty = NodeReport::empty(node.clone(), state.session(node).unwrap());
+        run(state, Op::Report(NodeReport { checkpoints, ..empty })).unwrap();
+    }
+
+    #[test]
+    fn only_the_node_that_takes_or_restores_a_checkpoint_may_decrypt_it() {
+        let mut state = cluster(2);
+        let (id, home) = place_task(&mut state, "web-0", workload_spec());
+        let other = state.nodes().keys().find(|node| **node != home).unwrap().clone();
+        report(&mut state, &id, TaskPhase::Running, 0);
+        let name: CheckpointName = "mine".parse().unwrap();
+        let allowed = |state: &State| {
+            let checkpoint = state.checkpoint(&name).unwrap();
+            [&home, &other].map(|node| may_decrypt(state, node, checkpoint))
+        };
+
+        request_checkpoint(&mut state, &id, &name);
+        assert_eq!(allowed(&state), [true, false]);
+
+        report_checkpoint(&mut state, &home, &name, taken());
+        let held = CheckpointEvent::Held { digest: "sha256:b".into() };
+        report_checkpoint(&mut state, &other, &name, held);
+        assert_eq!(state.checkpoint(&name).unwrap().holders.len(), 2);
+        assert_eq!(allowed(&state), [false, false]);
+
+        restore(&mut state, &name, None, false).unwrap();
+        report(&mut state, &id, TaskPhase::Stopped, 0);
+        run(&mut state, Op::Place { task: id.clone(), node: other.clone() }).unwrap();
+        assert_eq!(allowed(&state), [false, true]);
+
+        report(&mut state, &id, TaskPhase::Running, 0);
+        assert_eq!(allowed(&state), [false, false]);
+    }
+
     #[test]
     fn restore_continues_the_restart_count_only_after_a_reboot() {
         let mut state = cluster(1);
@@ -210,19 +268,8 @@ mod tests {
         report(&mut state, &id, TaskPhase::Running, 1);
 
         let name: CheckpointName = "mine".parse().unwrap();
-        let request = CheckpointRequest {
-            task: id.clone(),
-            name: Some(name.clone()),
-            leave_running: true,
-            base: None,
-            origin: CheckpointOrigin::User,
-        };
-        run(&mut state, Op::CreateCheckpoint(request)).unwrap();
-        let file = CheckpointFile { digest: "sha256:b".into(), size_bytes: 1, at_ms: 1 };
-        let event = CheckpointEvent::Taken { file, stats: CheckpointStats::default() };
-        let checkpoints = vec![CheckpointReport { checkpoint: name.clone(), event }];
-        let empty = NodeReport::empty(node.clone(), state.session(&node).unwrap());
-        run(&mut state, Op::Report(NodeReport { checkpoints, ..empty })).unwrap();
+        request_checkpoint(&mut state, &id, &name);
+        report_checkpoint(&mut state, &node, &name, taken());
 
         let mut info = Box::new(node_info(1, 1024));
         info.boot_id = "boot-2".into();

@@ -143,6 +143,7 @@ fn subject(state: &State, task: &Task, base: Option<&CheckpointName>) -> Option<
         revision: task.revision,
         ip: task.ip,
         base: base.cloned(),
+        key: None,
     })
 }
 

@@ -29,6 +29,7 @@ fn checkpoint_request(name: &str, leave_running: bool) -> CheckpointAssignment {
             ip: [10, 88, 0, 9].into(),
             image_digest: None,
             base: None,
+            key: None,
         },
         action: CheckpointAction::Take {
             epoch: Epoch(1),
