@@ -18,6 +18,7 @@ mod run;
 mod sandbox;
 mod start;
 mod stop;
+mod trial;
 mod watch;
 mod workers;
 
@@ -40,6 +41,7 @@ pub(crate) use run::kill_sidecars;
 pub(crate) use start::{prepare_for_restore, start};
 pub(crate) use stop::stop;
 use tokio_util::task::TaskTracker;
+pub(crate) use trial::{is_trial, remove_leftover_trials, remove_trial, trial_of};
 pub(crate) use watch::{exit_info, model_exit, watch, watch_after};
 
 use crate::contact::LeaderContact;

@@ -80,6 +80,9 @@ impl NodeActor {
 
         channels.assignment.send_replace(state.assignment.clone());
         undo_interrupted_transfers(&machine, &context.lifecycle.node).await;
+        if let Err(error) = lifecycle::remove_leftover_trials(&context.lifecycle).await {
+            tracing::warn!("failed to remove an interrupted trial restore: {error:#}");
+        }
         let observed = adopt::adopt_instances(&context, &state.assignment).await?;
         Ok(NodeActor {
             machine,

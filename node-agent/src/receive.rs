@@ -24,6 +24,7 @@ mod requirements;
 mod restore;
 mod store;
 mod stream;
+mod trial;
 mod unpack;
 mod volumes;
 mod warm_up;
@@ -38,6 +39,7 @@ use page_streams::PageStreams;
 pub(crate) use release::release;
 pub(crate) use requirements::{UnmetRequirement, check_requirements, stored_volume_bytes};
 use store::ActiveStores;
+pub(crate) use trial::try_checkpoint;
 
 use crate::handle::NodeHandle;
 use crate::lifecycle::Lifecycle;

@@ -11,6 +11,7 @@ mod events;
 mod filesystems;
 mod kept_layer;
 mod pre_restore;
+mod shadows;
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -239,7 +239,7 @@ pub(crate) fn clone_mount(path: &Path) -> Result<OwnedFd, OsError> {
 }
 
 /// Creates a detached bind mount of `path`.
-fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, OsError> {
+pub(crate) fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, OsError> {
     let depth =
         if options.recursive { OpenTreeFlags::AT_RECURSIVE } else { OpenTreeFlags::empty() };
     let resolve =
@@ -267,7 +267,7 @@ pub(crate) fn set_read_only(mount: BorrowedFd<'_>, depth: MountDepth) -> io::Res
 }
 
 /// Sets the `MOUNT_ATTR_*` flags `set`, and the ID mapping of `userns` if there is one.
-fn idmapped(set: u64, userns: Option<BorrowedFd<'_>>) -> MountAttr {
+pub(crate) fn idmapped(set: u64, userns: Option<BorrowedFd<'_>>) -> MountAttr {
     let Some(userns) = userns else { return MountAttr::set(set) };
     let userns_fd = userns.as_raw_fd().unsigned_abs().into();
     MountAttr { userns_fd, ..MountAttr::set(set | libc::MOUNT_ATTR_IDMAP) }

@@ -19,7 +19,7 @@ use super::plan::{ContainerPlan, plan_containers};
 use super::remove::{Retention, delete_containers};
 use super::restart::{restart_main, surviving_sidecar};
 use super::run::kill_sidecars;
-use super::{Lifecycle, watch_after};
+use super::{Lifecycle, trial, watch_after};
 use crate::instance::{
     VolumeContents, criu_logs, dump_dir, mount_used_volumes, recreate_dir, runtime_id,
 };
@@ -152,7 +152,10 @@ pub(crate) async fn prepare_for_restore(
 
     // Remove whatever an earlier attempt has left of this instance.
     delete_containers(lifecycle, id, Retention::KeepNothing).await?;
-    lifecycle.policy.wait_for_firewall(id, task).await?;
+    // A trial instance never gets any traffic.
+    if !trial::is_trial(id) {
+        lifecycle.policy.wait_for_firewall(id, task).await?;
+    }
 
     let verify = verify_mode(lifecycle).await;
     let assignment = lifecycle.node.assignment();
@@ -162,7 +165,11 @@ pub(crate) async fn prepare_for_restore(
     let max_downtime =
         migration.and_then(|migration| migration.params.max_downtime_ms).map(Duration::from_millis);
 
-    let plans = plan_containers(lifecycle, id, task, VolumeContents::Incoming).await?;
+    let mut plans = plan_containers(lifecycle, id, task, VolumeContents::Incoming).await?;
+    if trial::is_trial(id) {
+        plans = trial::isolate(lifecycle, task, plans).await?;
+    }
+
     // Init containers have already finished, so only their logs are transferred.
     for plan in plans.into_iter().filter(|plan| !plan.is_init) {
         let (log_dir, log_level) = criu_logs(machine, &plan.member)?;

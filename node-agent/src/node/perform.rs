@@ -92,7 +92,8 @@ pub(crate) async fn perform(
         }
         InstanceAction::Checkpoint(order) => {
             let _no_probes = context.probe_locks.lock(&id).await;
-            Some(send::take_checkpoint(&context.source, &id, &order, &cancel).await)
+            let trial = |chain| receive::try_checkpoint(&context.target, &id, chain, &cancel);
+            Some(send::take_checkpoint(&context.source, &id, &order, &cancel, trial).await)
         }
         InstanceAction::Pause => {
             let _no_probes = context.probe_locks.lock(&id).await;

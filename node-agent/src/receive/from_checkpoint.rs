@@ -10,13 +10,14 @@ use dray_migration::restore::TcpRestoreMode;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::{CheckpointName, InstanceId, TaskId};
 use dray_model::migration::Side;
+use dray_proto::internal::MigrateRequest;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::MigrationTarget;
 use super::filesystems::{IncomingFilesystems, find_taken_device};
-use super::inbox::Inbox;
+use super::inbox::{Inbox, ReceivedTask};
 use super::release::{RESUME_RETRY_DELAY, exit_status, try_resume};
 use super::requirements::check_requirements;
 use super::restore::PreparedRestore;
@@ -52,7 +53,8 @@ pub(crate) async fn restore_checkpoint(
     // An incremental checkpoint forms a chain with the checkpoints that it is based on.
     let chain_paths = ensure_chain_local(&target.checkpoints, checkpoint).await?;
     let chain = blocking(move || CheckpointChain::open(&chain_paths)).await?;
-    let incoming = describe_incoming_task(target, id, task, &chain)?;
+    let demand = ensure_requirements_met(&target.machine, &chain)?;
+    let incoming = describe_incoming_task(target, task, &chain, demand);
 
     prepare_for_restore(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
     let mut prepared = PreparedRestore::new(target, id, task, start_reported).await?;
@@ -87,24 +89,23 @@ pub(crate) async fn restore_checkpoint(
     Ok(())
 }
 
-/// Reads what the checkpointed task needs. Fails if this node can't provide that.
-fn describe_incoming_task(
+/// Describes `task` as the target of a checkpoint whose header has the requirements `demand`.
+pub(super) fn describe_incoming_task(
     target: &MigrationTarget,
-    id: &InstanceId,
     task: &TaskAssignment,
     chain: &CheckpointChain,
-) -> Result<IncomingTask> {
-    let TaskDemand { needs, mut identity, boot_id, .. } =
-        ensure_requirements_met(&target.machine, chain)?;
+    demand: TaskDemand,
+) -> IncomingTask {
+    let TaskDemand { needs, mut identity, boot_id, .. } = demand;
 
     // Whether files may get other numbers is up to the workload as it is now, not the checkpoint.
     let assignment = target.node.assignment();
-    let workload = assignment.workloads.get(&id.task.workload);
+    let workload = assignment.workloads.get(&task.task.workload);
     identity.allows_renumbering =
         workload.is_some_and(|workload| workload.spec.migration.allow_file_renumbering);
 
-    Ok(IncomingTask {
-        id: id.clone(),
+    IncomingTask {
+        id: task.instance(),
         ip: task.ip,
         checkpoint_first_host_id: Some(chain.header().first_id),
         needs,
@@ -112,7 +113,7 @@ fn describe_incoming_task(
         boot_id,
         volumes: task.volumes.clone(),
         verify: None,
-    })
+    }
 }
 
 /// Resumes the restored container. Retries unless it has exited, which is better than restoring it
@@ -214,12 +215,36 @@ async fn replay_and_restore(
     id: &InstanceId,
     prepared: &mut PreparedRestore,
     inbox: Inbox,
-    mut chain: CheckpointChain,
+    chain: CheckpointChain,
 ) -> Result<()> {
+    let mut clock = Stopwatch::start(Side::Target);
+    let mut received = replay(prepared, inbox, chain, Some, &mut clock).await?;
+
+    // Start the metrics from zero. Counters that went back to the checkpoint's values would look
+    // like a reset followed by a leap.
+    received.metadata.totals.clear();
+
+    // Applications detect a restore by a new ID in `/.dray-generation`. Write it now, when the
+    // files have been extracted but no process uses them yet.
+    write_new_generation_ids(machine, id)?;
+
+    prepared.restore(received, &mut clock).await
+}
+
+/// Feeds the checkpoint's messages to `inbox`. `filter` may change or drop each of them.
+pub(super) async fn replay(
+    prepared: &mut PreparedRestore,
+    inbox: Inbox,
+    mut chain: CheckpointChain,
+    mut filter: impl FnMut(MigrateRequest) -> Option<MigrateRequest> + Send + 'static,
+    clock: &mut Stopwatch,
+) -> Result<ReceivedTask> {
     let (sender, messages) = mpsc::channel(READ_AHEAD_MESSAGES);
     let reading = spawn_blocking(move || {
-        let read = chain
-            .replay(&mut |message| sender.blocking_send(Ok(message)).context("restore canceled"));
+        let read = chain.replay(&mut |message| match filter(message) {
+            Some(message) => sender.blocking_send(Ok(message)).context("restore canceled"),
+            None => Ok(()),
+        });
         if let Err(error) = read {
             // If the receiver is gone, the restore has already failed with its own error.
             let _ = sender.blocking_send(Err(Status::data_loss(format!("{error:#}"))));
@@ -228,18 +253,8 @@ async fn replay_and_restore(
 
     // There is no source to respond to, so responses are discarded.
     let (responses, _) = mpsc::channel(1);
-    let mut clock = Stopwatch::start(Side::Target);
-    let mut received =
-        receive_all(inbox, prepared, ReceiverStream::new(messages), &responses, &mut clock).await?;
-
-    // Start the metrics from zero. Counters that went back to the checkpoint's values would look
-    // like a reset followed by a leap.
-    received.metadata.totals.clear();
+    let received =
+        receive_all(inbox, prepared, ReceiverStream::new(messages), &responses, clock).await?;
     reading.await.map_err(|_| anyhow!("worker thread panicked"))?;
-
-    // Applications detect a restore by a new ID in `/.dray-generation`. Write it now, when the
-    // files have been extracted but no process uses them yet.
-    write_new_generation_ids(machine, id)?;
-
-    prepared.restore(received, &mut clock).await
+    Ok(received)
 }

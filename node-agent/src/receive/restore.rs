@@ -14,6 +14,7 @@ use dray_migration::{SealedStore, loopback};
 use dray_model::assignment::TaskAssignment;
 use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::InstanceId;
+use dray_model::migration::Side;
 use dray_network::{IncomingBuffer, NetNs, OutgoingBuffer, add_loopback_address};
 use dray_runtime::{Adopted, Container, ProcessHandle, RestoreHook, ShimEvent};
 use futures::future::try_join_all;
@@ -28,7 +29,7 @@ use crate::instance::{
     live_container, record_oom_score,
 };
 use crate::lifecycle::{
-    PacketBuffers, connect, init_of, netns_of, return_packets, watch_after, watch_sidecar,
+    PacketBuffers, connect, init_of, is_trial, netns_of, return_packets, watch_after, watch_sidecar,
 };
 use crate::machine::{Machine, blocking, spawn_blocking};
 use crate::probe::{save_health, task_health};
@@ -41,6 +42,8 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for a container's shim (parent process) to report why a CRIU restore failed. Short,
 /// because the task stays frozen on the source until the failure is reported.
 const FAILURE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
+/// Short beside a trial restore, during which the original is frozen.
+const PAGER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A CRIU restore that is prepared while the task still runs on the migration's source node, to
 /// keep the freeze time short.
@@ -91,7 +94,9 @@ impl PreparedRestore {
         let container = target.machine.blocking_for(id, adopt).await?;
         let events = watch_after(registered, target.lifecycle.clone(), id.clone(), &container)?;
 
-        let incoming = Some(target.machine.network()?.prepare_incoming(ip)?);
+        // During a trial, the packets for this address are the original's.
+        let incoming =
+            if is_trial(id) { None } else { Some(target.machine.network()?.prepare_incoming(ip)?) };
         Ok(PreparedRestore {
             target: target.clone(),
             id: id.clone(),
@@ -188,6 +193,21 @@ impl PreparedRestore {
         };
         self.target.lifecycle.packets.put(&self.id, packets);
         Ok(())
+    }
+
+    /// Restores a trial instance, and waits until it has all its memory. It stays frozen.
+    pub(super) async fn restore_for_trial(&mut self, mut received: ReceivedTask) -> Result<()> {
+        // The node's routes for these connections are the original's.
+        received.metadata.flows.clear();
+        self.register_sidecars(&received.metadata)?;
+        self.restore_with_criu(&mut received, &mut Stopwatch::start(Side::Target)).await?;
+
+        // A pager that fails aborts the restore.
+        while self.target.machine.blocking_for(&self.id, is_loading_pages).await? {
+            self.ensure_still_frozen().await?;
+            tokio::time::sleep(PAGER_POLL_INTERVAL).await;
+        }
+        self.ensure_still_frozen().await.map(drop)
     }
 
     /// Saves the main container's probe results from the source, and reports the task's health,
@@ -464,6 +484,15 @@ fn start_criu_for_each(machine: &Machine, id: &InstanceId) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn is_loading_pages(machine: &Machine, id: &InstanceId) -> Result<bool> {
+    for member in &active_containers(machine, id)? {
+        if live_container(machine, member)?.1.loading_pages {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 impl Sidecar {

@@ -35,14 +35,19 @@ use crate::storage::checkpoint::{
 };
 use crate::transfer::clock::micros;
 
+const TRIAL_FAILED: &str =
+    "the task keeps running, because a trial restore failed, and a stop could lose its state";
+
 /// Takes a checkpoint and resumes the container. The container stays frozen if it is to be stopped
-/// afterwards, or if thawing fails.
+/// afterwards, or if thawing fails. In the first case, `trial` must show that the checkpoint can be
+/// restored.
 #[tracing::instrument(name = "checkpoint", skip_all, fields(checkpoint = %assigned.checkpoint))]
-pub(crate) async fn take_checkpoint(
+pub(crate) async fn take_checkpoint<F: Future<Output = Result<()>>>(
     source: &MigrationSource,
     id: &InstanceId,
     assigned: &CheckpointAssignment,
     cancel: &CancellationToken,
+    trial: impl FnOnce(CheckpointChain) -> F,
 ) -> InstanceEvent {
     let job = CheckpointJob { source, id, assigned, cancel, began: Instant::now() };
     // Dropping `temp_file` removes an incomplete file, which is slow. The pre-copy may have
@@ -50,7 +55,7 @@ pub(crate) async fn take_checkpoint(
     // borrowed here, and dropped after the error handling below has lifted the throttle.
     let temp_file = source.checkpoints.store.temp_file();
     let taken = match &temp_file {
-        Ok(path) => job.run(path).await,
+        Ok(path) => job.run(path, trial).await,
         Err(error) => {
             Err(failed_while_running(anyhow!("failed to name the checkpoint file: {error}")))
         }
@@ -81,7 +86,11 @@ struct CheckpointJob<'a> {
 impl CheckpointJob<'_> {
     /// Writes the checkpoint to `temp_file` and commits it. If the task is to run on, it is thawed
     /// before the file is synced.
-    async fn run(&self, temp_file: &Path) -> Result<InstanceEvent, TransferFailure> {
+    async fn run<F: Future<Output = Result<()>>>(
+        &self,
+        temp_file: &Path,
+        trial: impl FnOnce(CheckpointChain) -> F,
+    ) -> Result<InstanceEvent, TransferFailure> {
         let CheckpointAction::Take { leave_running, params, deadline_ms, .. } =
             self.assigned.action
         else {
@@ -97,8 +106,9 @@ impl CheckpointJob<'_> {
         // A sensitive file is one that the task has locked, or has open as a database. Restoring
         // such a task as a new workload can corrupt its data, so the checkpoint records the fact.
         let had_locks = candidate.files.identity.sensitive_file.is_some();
+        let files = self.locate_files(temp_file).await.map_err(failed_while_running)?;
         let writer =
-            self.create_file(temp_file, &candidate, params).await.map_err(failed_while_running)?;
+            self.create_file(&files, &candidate, params).await.map_err(failed_while_running)?;
 
         // A thread plays the migration's target, and writes what it receives to the file.
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
@@ -119,28 +129,37 @@ impl CheckpointJob<'_> {
         }
 
         let frozen = !leave_running;
-        let (file, stats) = self
-            .commit_file(temp_file, writing, &sent, had_locks)
-            .await
-            .map_err(|cause| TransferFailure::new(cause, frozen))?;
-        Ok(InstanceEvent::Captured { file, stats, frozen })
+        let failed = |cause| TransferFailure::new(cause, frozen);
+        let mut trailer = self.finish_file(writing, &sent, had_locks).await.map_err(failed)?;
+
+        if !leave_running {
+            let chain = blocking(move || CheckpointChain::open(&files)).await.map_err(failed)?;
+            trial(chain).await.context(TRIAL_FAILED).map_err(failed)?;
+            trailer.stats.took_us = micros(self.began.elapsed());
+        }
+
+        let file = self.commit_file(temp_file, trailer.at_ms).await.map_err(failed)?;
+        Ok(InstanceEvent::Captured { file, stats: trailer.stats, frozen })
     }
 
-    /// Creates the checkpoint file and writes its header. An incremental checkpoint builds on an
-    /// earlier one, its base, so the files of the base and of its own bases are loaded first.
+    /// Returns the files of the checkpoint's chain, starting with its own, `temp_file`. An
+    /// incremental checkpoint builds on an earlier one, its base, whose files are fetched first.
+    async fn locate_files(&self, temp_file: &Path) -> Result<Vec<PathBuf>> {
+        let mut files = vec![temp_file.to_owned()];
+        if let Some(base) = &self.assigned.subject.base {
+            let bases = ensure_chain_local(&self.source.checkpoints, base).await;
+            files.extend(bases.with_context(|| format!("failed to load base checkpoint {base}"))?);
+        }
+        Ok(files)
+    }
+
+    /// Creates the first of the chain's `files`, and writes its header.
     async fn create_file(
         &self,
-        path: &Path,
+        files: &[PathBuf],
         candidate: &DumpCandidate,
         params: MigrationParams,
     ) -> Result<CheckpointWriter> {
-        let base_files = match &self.assigned.subject.base {
-            Some(base) => ensure_chain_local(&self.source.checkpoints, base)
-                .await
-                .with_context(|| format!("failed to load base checkpoint {base}"))?,
-            None => Vec::new(),
-        };
-
         let base_digest = self.assigned.subject.base.as_ref();
         let base_digest = base_digest.and_then(|base| self.source.checkpoints.digest(base));
         let demand = candidate.requirements(&self.source.machine, self.id, params)?;
@@ -157,19 +176,18 @@ impl CheckpointJob<'_> {
             capabilities: self.source.machine.current_info().capabilities,
             written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
         };
-        let path = path.to_owned();
-        blocking(move || create_writer(&path, &header, &base_files)).await
+        let files = files.to_vec();
+        blocking(move || create_writer(&files[0], &header, &files[1..])).await
     }
 
-    /// Waits for the writer's thread, completes the checkpoint file, syncs it to disk and renames
-    /// it to its final name. The recorded freeze time ends when this is called.
-    async fn commit_file(
+    /// Waits for the writer's thread, completes the checkpoint file and syncs it to disk. The
+    /// recorded freeze time ends when this is called.
+    async fn finish_file(
         &self,
-        path: &Path,
         writing: JoinHandle<Result<CheckpointWriter>>,
         sent: &MigrationStats,
         had_locks: bool,
-    ) -> Result<(CheckpointFile, CheckpointStats)> {
+    ) -> Result<CheckpointTrailer> {
         let frozen_at_us = frozen_at_us(sent);
         let freeze_us = frozen_at_us.map_or(0, |at_us| unix_us().saturating_sub(at_us));
         let frozen_at_ms = frozen_at_us.unwrap_or_default() / 1000;
@@ -183,21 +201,26 @@ impl CheckpointJob<'_> {
             had_locks,
         };
 
+        self.source.machine.failpoint("checkpoint-written").await?;
+        let trailer = CheckpointTrailer { at_ms: frozen_at_ms, stats };
+        blocking(move || writer.finish(&trailer)).await?;
+        Ok(trailer)
+    }
+
+    /// Renames the complete checkpoint file to its final name.
+    async fn commit_file(&self, path: &Path, frozen_at_ms: u64) -> Result<CheckpointFile> {
         let path = path.to_owned();
         let name = self.assigned.checkpoint.clone();
-        self.source.machine.failpoint("checkpoint-written").await?;
-
-        let finish = move |store: &CheckpointStore| {
-            writer.finish(&CheckpointTrailer { at_ms: frozen_at_ms, stats })?;
+        let commit = move |store: &CheckpointStore| {
             let file = digest_file(&path, frozen_at_ms)?;
             store.commit(&path, &name, &file)?;
             Ok(file)
         };
-        let file = self.source.checkpoints.blocking(finish).await?;
+
+        let file = self.source.checkpoints.blocking(commit).await?;
         // Add the new file to the list that this node reports to the leader.
         rescan_store(&self.source.checkpoints).await;
-
-        Ok((file, stats))
+        Ok(file)
     }
 }
 

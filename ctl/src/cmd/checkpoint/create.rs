@@ -31,9 +31,10 @@ Examples:
   clusterctl checkpoint create redis-0 --name before-upgrade --leave-running
   clusterctl checkpoint create redis-0 --leave-running --base before-upgrade
 
-Without --leave-running, the task stays stopped until `clusterctl checkpoint restore`. If the
-checkpoint fails, the task keeps running and the exit code is 1. Ctrl-C only stops waiting; to
-cancel the checkpoint, run `clusterctl delete checkpoint NAME`.";
+Without --leave-running, the task's node first tries to restore the checkpoint. The task then stays
+stopped until `clusterctl checkpoint restore`. If the checkpoint or that trial fails, the task keeps
+running and the exit code is 1. Ctrl-C only stops waiting; to cancel the checkpoint, run
+`clusterctl delete checkpoint NAME`.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -27,6 +27,7 @@ use crate::outcome::Reply;
 use crate::place::checkpointing::{self, CheckpointPlan};
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::version::ClusterVersion;
 
 /// Number of failed checkpoints kept per workload for diagnosis, in addition to each task's latest
 /// periodic attempt. Enough to show a pattern, but each stays in the replicated state.
@@ -78,7 +79,11 @@ fn new_checkpoint(
     let params = plan.params;
     let may_be_forced = params.on_timeout == OnTimeout::Force;
     let now_ms = state.clock_ms();
+    // The trial restore that precedes a stop copies all memory too.
+    let has_trial = !request.leave_running && state.cluster_version() >= ClusterVersion::V2;
+    let trial_ms = if has_trial { params.freeze_timeout_ms(true) } else { 0 };
     let deadline_ms = now_ms
+        .saturating_add(trial_ms)
         .saturating_add(params.timeout_ms)
         .saturating_add(params.freeze_timeout_ms(may_be_forced));
 
