@@ -24,6 +24,7 @@
 mod deleted;
 mod memfds;
 mod run;
+mod wipe;
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd, BorrowedFd};

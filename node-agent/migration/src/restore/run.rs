@@ -17,7 +17,7 @@ use dray_fixups::locks::{self, HeldLock};
 use dray_fixups::signals::{self, InterruptibleCall};
 use dray_fixups::terminals::Terminal;
 use dray_fixups::tracer::RestoreTracer;
-use dray_inspect::spec::RestoreSpec;
+use dray_inspect::spec::{RestoreSpec, TcpRestoreMode};
 use dray_inspect::validation::AddedRestriction;
 use dray_inspect::verify::{RestoreVerifier, SnapshotLoader, VerifyError};
 use dray_linux::error::OsContext;
@@ -26,6 +26,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
+use super::wipe::wipe_as_in_fork;
 use super::{RestoreError, RestorePhases, RestoredContainer};
 
 /// What a restore learns from the dump's manifest and from validating the CRIU images, before CRIU
@@ -154,7 +155,10 @@ impl<'a> RestoreRun<'a> {
                 .inspect_err(|_| self.kill_with_criu()),
             // The container may run only once it has been verified and the caller agrees.
             CriuEvent::PostResume => {
-                let result = self.verify().and_then(|()| (self.notify_caller)(notification));
+                let result = self
+                    .verify()
+                    .and_then(|()| self.wipe_after_checkpoint())
+                    .and_then(|()| (self.notify_caller)(notification));
                 let held_time = self.end_phase();
                 self.phases.held += held_time;
                 result.and_then(|()| self.thaw())
@@ -231,6 +235,17 @@ impl<'a> RestoreRun<'a> {
         verifier
             .verify(self.spec, &self.inputs.added_restrictions)
             .map_err(|error| refusal(self.verify_error.insert(error)))
+    }
+
+    /// Must follow the verification, which may compare the memory that this wipes.
+    fn wipe_after_checkpoint(&self) -> HookResult {
+        match self.spec.connections {
+            // A migration continues the only copy of the processes.
+            TcpRestoreMode::Keep => Ok(()),
+            TcpRestoreMode::Close => {
+                wipe_as_in_fork(&self.freezer()?).map_err(|error| refusal(&error))
+            }
+        }
     }
 
     fn thaw(&mut self) -> HookResult {
