@@ -235,7 +235,7 @@ impl PeerService for AgentService {
         request: Request<Streaming<ImportCheckpointRequest>>,
     ) -> RpcResult<StoredCheckpoint> {
         require_scheduler(&request)?;
-        checkpoint::import(&self.checkpoints, request.into_inner()).await.map(Response::new)
+        checkpoint::import(&self.checkpoints, request).await.map(Response::new)
     }
 
     async fn replicate_volume(

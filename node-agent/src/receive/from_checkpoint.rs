@@ -26,7 +26,7 @@ use super::unpack::IncomingTask;
 use crate::instance::{TaskDemand, restore_boot_id, write_new_generation_ids};
 use crate::lifecycle::prepare_for_restore;
 use crate::machine::{Machine, blocking, spawn_blocking};
-use crate::storage::checkpoint::{CheckpointChain, ensure_chain_local};
+use crate::storage::checkpoint::{CheckpointChain, ensure_chain_local, fetch_keys};
 use crate::transfer::clock::Stopwatch;
 
 /// Number of messages to read ahead from the checkpoint file. Enough to overlap reading with
@@ -51,8 +51,9 @@ pub(crate) async fn restore_checkpoint(
     start_reported: oneshot::Receiver<()>,
 ) -> Result<()> {
     // An incremental checkpoint forms a chain with the checkpoints that it is based on.
-    let chain_paths = ensure_chain_local(&target.checkpoints, checkpoint).await?;
-    let chain = blocking(move || CheckpointChain::open(&chain_paths)).await?;
+    let keys = fetch_keys(&target.checkpoints, checkpoint).await?;
+    let links = ensure_chain_local(&target.checkpoints, checkpoint, &keys).await?;
+    let chain = blocking(move || CheckpointChain::open(&links)).await?;
     let demand = ensure_requirements_met(&target.machine, &chain)?;
     let incoming = describe_incoming_task(target, task, &chain, demand);
 

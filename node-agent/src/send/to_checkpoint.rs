@@ -1,7 +1,7 @@
 //! Takes a checkpoint by running the source side of a migration with a local file as the
 //! destination.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -30,8 +30,8 @@ use super::{MigrationSource, thaw};
 use crate::machine::{blocking, spawn_blocking};
 use crate::rpc::{self, ResponseSender};
 use crate::storage::checkpoint::{
-    CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter,
-    digest_file, ensure_chain_local, rescan_store,
+    ChainLink, CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer,
+    CheckpointWriter, digest_file, ensure_chain_local, fetch_keys, key_of, rescan_store,
 };
 use crate::transfer::clock::micros;
 
@@ -144,10 +144,13 @@ impl CheckpointJob<'_> {
 
     /// Returns the files of the checkpoint's chain, starting with its own, `temp_file`. An
     /// incremental checkpoint builds on an earlier one, its base, whose files are fetched first.
-    async fn locate_files(&self, temp_file: &Path) -> Result<Vec<PathBuf>> {
-        let mut files = vec![temp_file.to_owned()];
+    async fn locate_files(&self, temp_file: &Path) -> Result<Vec<ChainLink>> {
+        let keys = fetch_keys(&self.source.checkpoints, &self.assigned.checkpoint).await?;
+        let key = key_of(self.assigned, &keys)?;
+
+        let mut files = vec![ChainLink { path: temp_file.to_owned(), key }];
         if let Some(base) = &self.assigned.subject.base {
-            let bases = ensure_chain_local(&self.source.checkpoints, base).await;
+            let bases = ensure_chain_local(&self.source.checkpoints, base, &keys).await;
             files.extend(bases.with_context(|| format!("failed to load base checkpoint {base}"))?);
         }
         Ok(files)
@@ -156,7 +159,7 @@ impl CheckpointJob<'_> {
     /// Creates the first of the chain's `files`, and writes its header.
     async fn create_file(
         &self,
-        files: &[PathBuf],
+        files: &[ChainLink],
         candidate: &DumpCandidate,
         params: MigrationParams,
     ) -> Result<CheckpointWriter> {
@@ -241,12 +244,12 @@ async fn send_to_writer(
 }
 
 fn create_writer(
-    path: &Path,
+    file: &ChainLink,
     header: &CheckpointHeader,
-    base: &[PathBuf],
+    base: &[ChainLink],
 ) -> Result<CheckpointWriter> {
     let mut base = if base.is_empty() { None } else { Some(CheckpointChain::open(base)?) };
-    CheckpointWriter::create(path, header, base.as_mut())
+    CheckpointWriter::create(file, header, base.as_mut())
 }
 
 /// Returns when the container was frozen, in Unix µs.

@@ -1,30 +1,38 @@
 //! Serves checkpoint files to other nodes, and exports and imports them for users. An exported or
-//! imported file is always one full checkpoint, never an incremental one.
+//! imported file is always one full checkpoint, never an incremental one. It is plain text, so it
+//! is decrypted or encrypted on its way, and never reaches this node's disk as it is.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Read, Write};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use bytes::{Buf as _, Bytes};
 use dray_linux::error::OsContext as _;
 use dray_model::NodeName;
 use dray_model::ids::CheckpointName;
+use dray_proto::CHECKPOINT_KEY_HEADER;
 use dray_proto::internal::FetchCheckpointRequest;
 use dray_proto::messages::StoredCheckpoint;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::import_checkpoint_request::Message;
 use dray_proto::v1::{Chunk, ImportCheckpointRequest};
-use tonic::Status;
+use tokio::sync::mpsc;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
 
+use crate::machine::spawn_blocking;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
 use crate::storage::checkpoint::{
-    CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create_private_file,
-    digest_file, ensure_chain_local, rescan_store,
+    ChainLink, CheckpointChain, CheckpointHeader, CheckpointKey, CheckpointWriter, Checkpoints,
+    copy_with_key, create_private_file, digest_file, ensure_chain_local, rescan_store,
 };
 
 /// Maximum size of an imported checkpoint file, in bytes (1 TiB). Above any expected checkpoint, so
 /// it only ends an endless upload.
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
+/// Enough to overlap receiving an import with encrypting it.
+const IMPORT_QUEUE_CHUNKS: usize = 4;
 
 /// Streams a checkpoint file unmodified to another node, if the scheduler has authorized that node
 /// to read it.
@@ -56,40 +64,41 @@ pub(super) async fn export(
     request: &FetchCheckpointRequest,
 ) -> Result<ResponseStream<Chunk>, Status> {
     let name: CheckpointName = request.name.parse().map_err(rpc::invalid_argument)?;
-    let files = ensure_chain_local(checkpoints, &name).await.map_err(rpc::internal)?;
-    let temp_file = checkpoints.store.temp_file()?;
-    Ok(stream_from_thread(rpc::internal, move |to| {
-        flatten(&files, &temp_file, to)?;
-        copy(&temp_file, to)
-    }))
+    let keys = request.keys.clone().unwrap_or_default();
+    let links = ensure_chain_local(checkpoints, &name, &keys).await.map_err(rpc::internal)?;
+    Ok(stream_from_thread(rpc::internal, move |to| flatten(&links, to)))
 }
 
-/// Merges a chain of incremental checkpoint files into one full checkpoint.
-fn flatten(files: &[std::path::PathBuf], to: &Path, client: &ResponseSender<Chunk>) -> Result<()> {
-    let mut chain = CheckpointChain::open(files)?;
+/// Merges a chain of incremental checkpoint files into one full checkpoint, in plain text.
+fn flatten(links: &[ChainLink], client: &ResponseSender<Chunk>) -> Result<()> {
+    let mut chain = CheckpointChain::open(links)?;
     let mut header = CheckpointHeader { base_digest: None, ..chain.header().clone() };
     header.subject.base = None;
+    header.subject.key = None;
 
-    let mut writer = CheckpointWriter::create(to, &header, None)?;
+    let out = chunk_writer(client, |data| Ok(Chunk { data }));
+    let mut writer = CheckpointWriter::start(out, None, &header, None)?;
     chain.replay(&mut |message| {
         ensure!(!client.is_closed(), "the export was canceled");
         writer.put(message)
     })?;
 
-    writer.finish(chain.trailer())
+    Ok(writer.end(chain.trailer())?.flush()?)
 }
 
 fn copy(path: &Path, to: &ResponseSender<Chunk>) -> Result<()> {
     let mut writer = chunk_writer(to, |data| Ok(Chunk { data }));
-    std::io::copy(&mut File::open(path).path_context("open", path)?, &mut writer)?;
+    io::copy(&mut File::open(path).path_context("open", path)?, &mut writer)?;
     Ok(writer.flush()?)
 }
 
 /// Imports a checkpoint file uploaded by a user, and returns its metadata.
 pub(super) async fn import(
     checkpoints: &Checkpoints,
-    mut requests: Streaming<ImportCheckpointRequest>,
+    request: Request<Streaming<ImportCheckpointRequest>>,
 ) -> Result<StoredCheckpoint, Status> {
+    let key = import_key(request.metadata()).map_err(rpc::invalid_argument)?;
+    let mut requests = request.into_inner();
     let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message)
     else {
         return Err(Status::invalid_argument("the first message must specify the checkpoint name"));
@@ -103,13 +112,13 @@ pub(super) async fn import(
     }
 
     let temp_file = checkpoints.store.temp_file()?;
-    let mut file = create_private_file(&temp_file).map_err(rpc::internal)?;
-    receive_file(checkpoints, &mut requests, &mut file).await?;
+    let link = ChainLink { path: temp_file.to_path_buf(), key };
+    receive_file(checkpoints, &mut requests, &link).await?;
 
     let importer = checkpoints.clone();
     let stored = checkpoints.blocking(move |_| {
-        file.sync_all().path_context("sync", &temp_file)?;
-        validate_and_store(&importer, &temp_file, &name)
+        let _removed_unless_stored = temp_file;
+        validate_and_store(&importer, &link, &name)
     });
     let response = stored.await.map_err(rpc::invalid_argument)?;
     rescan_store(checkpoints).await;
@@ -117,11 +126,38 @@ pub(super) async fn import(
     Ok(response)
 }
 
-/// Writes the chunks of an upload to `file`. Fails at the size limit, or at the disk's reserve.
+/// Returns the key for an imported file. A cluster at version 1 sends none.
+fn import_key(headers: &MetadataMap) -> Result<Option<CheckpointKey>> {
+    let Some(key) = headers.get_bin(CHECKPOINT_KEY_HEADER) else { return Ok(None) };
+    CheckpointKey::new(&key.to_bytes()?).map(Some)
+}
+
+/// Writes an upload to a new file, and syncs that.
 async fn receive_file(
     checkpoints: &Checkpoints,
     requests: &mut Streaming<ImportCheckpointRequest>,
-    file: &mut File,
+    link: &ChainLink,
+) -> Result<(), Status> {
+    let mut file = create_private_file(&link.path).map_err(rpc::internal)?;
+    let key = link.key.clone();
+    let (sender, chunks) = mpsc::channel(IMPORT_QUEUE_CHUNKS);
+    let writing = spawn_blocking(move || {
+        let upload = Upload { chunks, unread: Bytes::new() };
+        copy_with_key(upload, &mut file, key.as_ref()).map(|()| file)
+    });
+
+    forward_chunks(checkpoints, requests, sender).await?;
+    let written = writing.await.map_err(|_| Status::internal("worker thread panicked"))?;
+    let file = written.map_err(rpc::invalid_argument)?;
+    Ok(tokio::task::block_in_place(|| file.sync_all())?)
+}
+
+/// Passes the chunks of an upload on, until the upload or its receiver ends. Fails at the size
+/// limit, or at the disk's reserve.
+async fn forward_chunks(
+    checkpoints: &Checkpoints,
+    requests: &mut Streaming<ImportCheckpointRequest>,
+    to: mpsc::Sender<Bytes>,
 ) -> Result<(), Status> {
     let mut received_bytes = 0;
     while let Some(request) = requests.message().await? {
@@ -138,26 +174,42 @@ async fn receive_file(
             )));
         }
 
-        let written = tokio::task::block_in_place(|| {
-            checkpoints.machine.limits.reserve.check()?;
-            file.write_all(&chunk)
-        });
-        written.map_err(|error| {
-            Status::internal(format!("failed to write the checkpoint file: {error}"))
-        })?;
+        tokio::task::block_in_place(|| checkpoints.machine.limits.reserve.check()).map_err(
+            |error| Status::internal(format!("failed to write the checkpoint file: {error}")),
+        )?;
+        if to.send(chunk).await.is_err() {
+            break;
+        }
     }
 
     Ok(())
+}
+
+/// The chunks of an upload, for a blocking thread.
+struct Upload {
+    chunks: mpsc::Receiver<Bytes>,
+    unread: Bytes,
+}
+
+impl Read for Upload {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        while self.unread.is_empty() {
+            let Some(chunk) = self.chunks.blocking_recv() else { return Ok(0) };
+            self.unread = chunk;
+        }
+        (&mut self.unread).reader().read(to)
+    }
 }
 
 /// Validates an imported checkpoint by reading it in full, then adds it to this node's checkpoint
 /// store. Rejects a file that can't be restored.
 fn validate_and_store(
     checkpoints: &Checkpoints,
-    path: &Path,
+    link: &ChainLink,
     name: &CheckpointName,
 ) -> Result<StoredCheckpoint> {
-    let mut chain = CheckpointChain::open(&[path.to_owned()])?;
+    let path = &link.path;
+    let mut chain = CheckpointChain::open(std::slice::from_ref(link))?;
     ensure!(
         chain.header().subject.base.is_none(),
         "the checkpoint is incremental and its base is missing"

@@ -6,7 +6,9 @@
 //! ```
 
 mod blocks;
+mod cipher;
 mod format;
+mod keys;
 mod reader;
 mod store;
 mod sync;
@@ -17,10 +19,15 @@ mod writer;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
+pub use cipher::CheckpointKey;
+use dray_model::assignment::CheckpointAssignment;
+use dray_model::checkpoint::CHAIN_MAX;
 use dray_model::ids::CheckpointName;
+pub(crate) use format::copy_with_key;
 pub use format::{CheckpointHeader, CheckpointTrailer};
-pub use reader::CheckpointChain;
+pub(crate) use keys::{fetch_keys, key_of};
+pub use reader::{ChainLink, CheckpointChain};
 pub(crate) use store::{CheckpointStore, create_private_file, digest_file};
 pub(crate) use sync::{ensure_chain_local, rescan_store, scan_store, sync_store};
 use tokio::sync::{Mutex, watch};
@@ -62,6 +69,23 @@ impl Checkpoints {
     /// Returns the digest of a checkpoint's file, or `None` if this node does not have the file.
     pub(crate) fn digest(&self, name: &CheckpointName) -> Option<String> {
         self.digests.borrow().get(name).cloned()
+    }
+
+    /// Returns the assignments of a checkpoint and of all its bases, newest first.
+    fn assigned_chain(&self, name: &CheckpointName) -> Result<Vec<CheckpointAssignment>> {
+        let assignment = self.node.assignment();
+        let mut chain = Vec::new();
+        let mut next = Some(name);
+        while let Some(name) = next {
+            ensure!(chain.len() < CHAIN_MAX, "checkpoint chain exceeds {CHAIN_MAX} files");
+            let assigned = assignment.checkpoints.get(name);
+            let assigned = assigned
+                .with_context(|| format!("checkpoint {name} is not assigned to this node"))?;
+            next = assigned.subject.base.as_ref();
+            chain.push(assigned.clone());
+        }
+
+        Ok(chain)
     }
 
     /// Subscribes to changes to the set of stored checkpoint files.

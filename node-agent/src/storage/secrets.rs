@@ -25,6 +25,8 @@ use parking_lot::Mutex;
 pub(crate) use store::SecretMounts;
 use store::{SecretStore, SecretValues};
 use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
 
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
@@ -76,7 +78,7 @@ impl Secrets {
             let cached = self.store.lock().cached(id, container, source);
             let content = match cached {
                 Some(content) => content,
-                None => self.fetch_from_any(source).await?,
+                None => self.fetch_value(source).await?,
             };
             contents.insert(source.clone(), content);
         }
@@ -148,26 +150,38 @@ impl Secrets {
         Ok(())
     }
 
-    /// Requests a secret or config from all schedulers concurrently and takes the first success, so
-    /// that an unreachable scheduler doesn't delay a container's start.
-    async fn fetch_from_any(&self, source: &SecretRef) -> Result<SecretContent> {
-        let schedulers = self.node.schedulers(&self.machine.config.schedulers).into_iter();
-        let requests = schedulers.map(|scheduler| Box::pin(self.fetch_from(scheduler, source)));
-        let answer = futures::future::select_ok(requests).await;
-        Ok(answer
-            .with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))?
-            .0)
+    async fn fetch_value(&self, source: &SecretRef) -> Result<SecretContent> {
+        let fetch = |channel| {
+            let source = source.clone();
+            async move { NodeSecretServiceClient::new(channel).fetch(source).await }
+        };
+        let content = ask_schedulers(&self.machine, &self.node, fetch).await;
+        content
+            .with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))
     }
+}
 
-    async fn fetch_from(&self, scheduler: SocketAddr, source: &SecretRef) -> Result<SecretContent> {
-        let channel = self
-            .machine
-            .credentials
-            .channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
-        let mut client = NodeSecretServiceClient::new(channel);
-        let answer = timeout(FETCH_TIMEOUT, client.fetch(source.clone())).await;
-        let answer =
-            answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;
-        Ok(answer.map_err(|status| anyhow!("{scheduler}: {}", status.message()))?.into_inner())
+/// Makes a call to all schedulers concurrently and takes the first success, so that an unreachable
+/// scheduler doesn't delay a container's start.
+pub(super) async fn ask_schedulers<T, F: Future<Output = Result<Response<T>, Status>>>(
+    machine: &Machine,
+    node: &NodeHandle,
+    call: impl Fn(Channel) -> F,
+) -> Result<T> {
+    let mut requests = Vec::new();
+    for scheduler in node.schedulers(&machine.config.schedulers) {
+        let address = scheduler.to_string();
+        let channel = machine.credentials.channel_to(&address, ExpectedPeer::AnyScheduler)?;
+        requests.push(Box::pin(await_answer(scheduler, call(channel))));
     }
+    Ok(futures::future::select_ok(requests).await?.0)
+}
+
+async fn await_answer<T>(
+    scheduler: SocketAddr,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T> {
+    let answer = timeout(FETCH_TIMEOUT, call).await;
+    let answer = answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;
+    Ok(answer.map_err(|status| anyhow!("{scheduler}: {}", status.message()))?.into_inner())
 }

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dray_model::checkpoint::CheckpointOrigin;
+use dray_model::checkpoint::{CheckpointKeyId, CheckpointOrigin};
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
 use dray_model::node::Capabilities;
 use dray_model::spec::{NodeLossPolicy, Template};
@@ -18,6 +18,7 @@ use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase, Wor
 
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::version::ClusterVersion;
 
 /// Iterates over a checkpoint and then, if it is incremental, the chain of base checkpoints that it
 /// builds on.
@@ -67,6 +68,13 @@ pub(crate) fn over_replicated(state: &State) -> BTreeMap<CheckpointName, BTreeSe
         !nodes.is_empty() && holders.is_some_and(|all| all.len() > nodes.len() && all_have_it(all))
     });
     surplus.map(|(name, nodes)| (name.clone(), nodes.into_iter().cloned().collect())).collect()
+}
+
+/// Chooses the key of a new checkpoint. There is none while some node may not know encrypted files.
+pub fn choose_key(state: &State) -> Option<CheckpointKeyId> {
+    let id =
+        CheckpointKeyId { key_number: state.trust().key_number(), chosen_ms: state.clock_ms() };
+    (state.cluster_version() >= ClusterVersion::V2).then_some(id)
 }
 
 /// Whether a node may have the keys of a checkpoint and of its bases: only while it takes that

@@ -708,6 +708,7 @@ impl Op {
         let own = match self {
             Op::TestNextVersion => ClusterVersion::TEST_NEXT,
             Op::ApplyWorkload { spec, .. } => spec_version::min_version(spec),
+            Op::ImportCheckpoint(imported) if imported.subject.key.is_some() => ClusterVersion::V2,
             Op::ImportCheckpoint(imported) => spec_version::min_version(&imported.subject.spec),
             Op::ImportImage(image) if !image.volumes.is_empty() => ClusterVersion::V2,
             Op::Report(report) if report.images.iter().any(|image| !image.volumes.is_empty()) => {

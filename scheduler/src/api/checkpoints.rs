@@ -9,14 +9,16 @@ use dray_model::Node;
 use dray_model::checkpoint::{Checkpoint, CheckpointOrigin};
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::spec::Labels;
+use dray_proto::CHECKPOINT_KEY_HEADER;
 use dray_proto::internal::FetchCheckpointRequest;
 use dray_proto::messages::StoredCheckpoint;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1 as wire;
-use dray_scheduler_core::checkpoints::{chain, restorable};
+use dray_scheduler_core::checkpoints::{chain, choose_key, restorable};
 use dray_scheduler_core::command::{CheckpointRequest, ImportedCheckpoint};
 use dray_scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use imbl::OrdMap;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 use wire::checkpoint_service_server::CheckpointService;
 use wire::import_checkpoint_request::Message;
@@ -143,10 +145,22 @@ impl CheckpointService for Api {
 
         let name: CheckpointName = parse_field(&start.name, "name")?;
         self.authorize(&[format!("checkpoint/{name}")], "").await?;
-        let (node, address) = self.read(|state| import_target(state, &name)).await??;
+        let (target, key_id) =
+            self.read(|state| (import_target(state, &name), choose_key(state))).await?;
+        let (node, address) = target?;
+
         let (messages, broken) = forward_until_error(first, file, size_limit());
-        let response = self.agents.upload_client(&node, address)?.import_checkpoint(messages).await;
-        let imported = broken.finish(response, &node)?;
+        let mut upload = Request::new(messages);
+        if let Some(id) = key_id {
+            let key = keys::derive_key(&self.cluster.vault().key(), &name, id)?;
+            let mut header = MetadataValue::from_bytes(&key);
+            header.set_sensitive(true);
+            upload.metadata_mut().insert_bin(CHECKPOINT_KEY_HEADER, header);
+        }
+
+        let response = self.agents.upload_client(&node, address)?.import_checkpoint(upload).await;
+        let mut imported = broken.finish(response, &node)?;
+        imported.subject.key = key_id;
         self.announce_checkpoint(node, name, imported).await
     }
 }

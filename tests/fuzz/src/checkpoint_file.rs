@@ -5,7 +5,7 @@
 //! starts the next file.
 
 use anyhow::Result;
-use dray_node_agent::storage::checkpoint::{CheckpointChain, CheckpointWriter};
+use dray_node_agent::storage::checkpoint::{ChainLink, CheckpointChain, CheckpointWriter};
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{
     BlockRun, CheckpointEntry, CheckpointIndex, MigrateChunk, MigratePages, MigrateRequest,
@@ -26,21 +26,21 @@ const VERBATIM: u8 = 0x80;
 
 pub fn run(input: &[u8]) -> Result<()> {
     scratch::confined(|dir| {
-        let mut paths = Vec::new();
+        let mut links = Vec::new();
         for sections in parts::split(input).chunk_by(|_, next| next.first() != Some(&HEADER)) {
-            let path = dir.join(paths.len().to_string());
+            let path = dir.join(links.len().to_string());
             let sections = sections.iter().filter_map(|part| section(part));
             std::fs::write(
                 &path,
                 [b"DRAYCKPT\x04\0\0\0".to_vec(), sections.flatten().collect()].concat(),
             )?;
-            paths.push(path);
+            links.push(ChainLink { path, key: None });
         }
 
-        let mut chain = CheckpointChain::open(&paths)?;
+        let mut chain = CheckpointChain::open(&links)?;
         let header = chain.header().clone();
-        let mut writer =
-            CheckpointWriter::create(&dir.join("incremental"), &header, Some(&mut chain))?;
+        let incremental = ChainLink { path: dir.join("incremental"), key: None };
+        let mut writer = CheckpointWriter::create(&incremental, &header, Some(&mut chain))?;
         chain.replay(&mut |request| writer.put(request))
     })
 }

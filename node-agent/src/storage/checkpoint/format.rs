@@ -1,25 +1,34 @@
 //! The checkpoint file format, specified in `docs/checkpoint-format.md`.
 //!
 //! ```text
-//! file:    "DRAYCKPT" | version u32 | section ...
-//! section: kind u8 | length u32 | CRC-32 of kind, length and content u32 | content
+//! plain:     "DRAYCKPT" | 4 u32 | section ...
+//! encrypted: "DRAYCKPT" | 5 u32 | salt | section ...
+//! section:   kind u8 | length u32 | CRC-32 of kind, length and content u32 | content
 //! ```
 //!
 //! Integers are little-endian. Section contents are untrusted. The checksum detects accidental
 //! corruption. To resist malicious files, every length is checked against a limit before memory is
 //! allocated for it.
+//!
+//! The two formats differ only in that each section's content is encrypted ([`super::cipher`]).
+//! Nodes store encrypted files, and exports are plain.
 
-use std::io::{Read, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use dray_model::checkpoint::{CheckpointStats, CheckpointSubject};
 use dray_model::ids::CheckpointName;
 use dray_model::node::Capabilities;
 use serde::{Deserialize, Serialize};
 
-pub(super) const MAGIC: &[u8; 8] = b"DRAYCKPT";
-/// The checkpoint file format version that this agent writes, and the only one that it reads.
-pub(super) const VERSION: u32 = 4;
+use super::cipher::{CheckpointKey, FileCipher, Salt, random_salt};
+
+const MAGIC: &[u8; 8] = b"DRAYCKPT";
+/// The format of exports, and of all files that a cluster at version 1 writes.
+const PLAIN_VERSION: u32 = 4;
+const ENCRYPTED_VERSION: u32 = 5;
+/// The size of a section's kind, length and checksum.
+const SECTION_HEAD_BYTES: usize = 9;
 /// Maximum content size of a section of a checkpoint file, in bytes. Bounds what a corrupt length
 /// makes a reader allocate, far above [`BLOCK_SECTION_BYTES_MAX`].
 pub(super) const SECTION_MAX: usize = 64 << 20;
@@ -86,30 +95,126 @@ pub struct CheckpointTrailer {
     pub(crate) stats: CheckpointStats,
 }
 
-/// Writes a checkpoint file's magic bytes and format version.
-pub(super) fn write_preamble(out: &mut impl Write) -> std::io::Result<()> {
-    out.write_all(MAGIC)?;
-    out.write_all(&VERSION.to_le_bytes())
+/// Appends sections to a checkpoint file.
+#[derive(Debug)]
+pub(super) struct SectionWriter<W> {
+    pub(super) out: W,
+    cipher: Option<FileCipher>,
+    offset: u64,
 }
 
-/// Reads the magic bytes and the format version. Fails if the file is not a supported checkpoint.
-pub(super) fn read_preamble(from: &mut impl Read) -> Result<()> {
+/// Reads the sections of a checkpoint file.
+#[derive(Debug)]
+pub(super) struct SectionReader<R> {
+    from: R,
+    cipher: Option<FileCipher>,
+    offset: u64,
+}
+
+impl<W: Write> SectionWriter<W> {
+    /// Starts a checkpoint file, which is encrypted if there is a `key`.
+    pub(super) fn start(mut out: W, key: Option<&CheckpointKey>) -> Result<Self> {
+        let mut preamble = MAGIC.to_vec();
+        let mut cipher = None;
+        if let Some(key) = key {
+            let salt = random_salt()?;
+            preamble.extend(ENCRYPTED_VERSION.to_le_bytes());
+            preamble.extend(salt);
+            cipher = Some(FileCipher::new(key, &salt)?);
+        } else {
+            preamble.extend(PLAIN_VERSION.to_le_bytes());
+        }
+
+        out.write_all(&preamble).context("failed to write the checkpoint file")?;
+        Ok(SectionWriter { out, cipher, offset: preamble.len() as u64 })
+    }
+
+    pub(super) fn write(&mut self, kind: SectionKind, mut content: Vec<u8>) -> Result<()> {
+        if let Some(cipher) = &self.cipher {
+            cipher.seal(self.offset, kind as u8, &mut content)?;
+        }
+
+        // The offset is a nonce, so it advances even if the write fails.
+        self.offset += (SECTION_HEAD_BYTES + content.len()) as u64;
+        write_section(&mut self.out, kind, &content)
+    }
+}
+
+impl<R: Read> SectionReader<R> {
+    /// Reads the start of a checkpoint file. It must be encrypted if and only if there is a `key`.
+    pub(super) fn start(mut from: R, key: Option<&CheckpointKey>) -> Result<Self> {
+        let mut offset = MAGIC.len() + size_of::<u32>();
+        let cipher = match (read_version(&mut from)?, key) {
+            (PLAIN_VERSION, None) => None,
+            (ENCRYPTED_VERSION, Some(key)) => {
+                let mut salt = Salt::default();
+                from.read_exact(&mut salt).context("checkpoint file is truncated")?;
+                offset += salt.len();
+                Some(FileCipher::new(key, &salt)?)
+            }
+            (PLAIN_VERSION, Some(_)) => bail!("the checkpoint file should be encrypted, but isn't"),
+            (ENCRYPTED_VERSION, None) => bail!(
+                "the checkpoint file is a node's encrypted copy; use the file that `clusterctl \
+                 checkpoint export` writes"
+            ),
+            (version, _) => bail!(
+                "the checkpoint file has format {version}, and this agent supports only formats \
+                 {PLAIN_VERSION} and {ENCRYPTED_VERSION}"
+            ),
+        };
+        Ok(SectionReader { from, cipher, offset: offset as u64 })
+    }
+
+    /// Returns where the next section starts.
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Reads and verifies the next section. Returns `None` at the end of the file.
+    pub(super) fn read(&mut self) -> Result<Option<(SectionKind, Vec<u8>)>> {
+        let Some((kind, mut content)) = read_section(&mut self.from)? else { return Ok(None) };
+        let offset = self.offset;
+        self.offset += (SECTION_HEAD_BYTES + content.len()) as u64;
+
+        if let Some(cipher) = &self.cipher {
+            cipher.open(offset, kind as u8, &mut content)?;
+        }
+        Ok(Some((kind, content)))
+    }
+}
+
+impl<R: Seek> SectionReader<R> {
+    pub(super) fn seek(&mut self, offset: u64) -> Result<()> {
+        self.offset = self.from.seek(SeekFrom::Start(offset))?;
+        Ok(())
+    }
+}
+
+/// Copies a plain checkpoint file, and encrypts it if there is a `key`.
+pub(crate) fn copy_with_key(
+    plain: impl Read,
+    to: impl Write,
+    key: Option<&CheckpointKey>,
+) -> Result<()> {
+    let mut reader = SectionReader::start(plain, None)?;
+    let mut writer = SectionWriter::start(to, key)?;
+    while let Some((kind, content)) = reader.read()? {
+        writer.write(kind, content)?;
+    }
+    Ok(())
+}
+
+/// Reads the magic bytes and the format version.
+fn read_version(from: &mut impl Read) -> Result<u32> {
     let mut magic = [0; 8];
     let mut version = [0; 4];
     from.read_exact(&mut magic).context("failed to read the magic bytes of the checkpoint file")?;
     ensure!(&magic == MAGIC, "not a Dray checkpoint file");
-    from.read_exact(&mut version)?;
-
-    let version = u32::from_le_bytes(version);
-    ensure!(
-        version == VERSION,
-        "the checkpoint file has format {version}, and this agent supports only format {VERSION}"
-    );
-
-    Ok(())
+    from.read_exact(&mut version).context("checkpoint file is truncated")?;
+    Ok(u32::from_le_bytes(version))
 }
 
-pub(super) fn write_section(out: &mut impl Write, kind: SectionKind, content: &[u8]) -> Result<()> {
+fn write_section(out: &mut impl Write, kind: SectionKind, content: &[u8]) -> Result<()> {
     let length = content.len();
     ensure!(length <= SECTION_MAX, "checkpoint section of {length} bytes exceeds the size limit");
     let length = u32::try_from(length)?;
@@ -121,8 +226,8 @@ pub(super) fn write_section(out: &mut impl Write, kind: SectionKind, content: &[
 
 /// Reads the next section of a checkpoint file and verifies its checksum. Returns `None` at end of
 /// file.
-pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, Vec<u8>)>> {
-    let mut head = [0; 9];
+fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, Vec<u8>)>> {
+    let mut head = [0; SECTION_HEAD_BYTES];
     // The first byte is read alone, to tell the end of the file from a truncated section.
     if from.read(&mut head[..1])? == 0 {
         return Ok(None);

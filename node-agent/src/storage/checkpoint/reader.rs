@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{BufReader, Read as _, Seek as _, SeekFrom};
-use std::path::{Path, PathBuf};
+use std::io::{BufReader, Read as _};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -16,9 +16,10 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 
 use super::blocks::{BlockHash, BlockLocation, decode_runs};
+use super::cipher::CheckpointKey;
 use super::format::{
     BLOCK_SECTION_BYTES_MAX, CheckpointHeader, CheckpointTrailer, SECTION_MAX, SectionKind,
-    block_lengths, read_preamble, read_section,
+    SectionReader, block_lengths,
 };
 use crate::transfer::CHUNK_BYTES;
 
@@ -26,11 +27,19 @@ use crate::transfer::CHUNK_BYTES;
 /// Balances that memory against decompressing a section again for a repeated block.
 const CACHED_SECTIONS: usize = 16;
 
+/// Where one file of a checkpoint chain is, and how to open it.
+#[derive(Debug, Clone)]
+pub struct ChainLink {
+    pub path: PathBuf,
+    /// `None` if the file isn't encrypted.
+    pub key: Option<CheckpointKey>,
+}
+
 /// One validated file of a checkpoint chain (a checkpoint and the earlier ones that it builds on).
 #[derive(Debug)]
 struct ChainFile {
     path: PathBuf,
-    file: BufReader<File>,
+    file: SectionReader<BufReader<File>>,
     header: CheckpointHeader,
     trailer: CheckpointTrailer,
     /// File offset of each section that holds data blocks, and the number of its first block.
@@ -62,9 +71,9 @@ impl ChainFile {
     /// Keeps the header and the trailer, but only the offsets of the other sections: the data
     /// blocks, the recipes (the messages that a restore replays), and the indexes of the blocks'
     /// hashes.
-    fn scan(path: &Path) -> Result<ChainFile> {
-        let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
-        read_preamble(&mut file)?;
+    fn scan(ChainLink { path, key }: &ChainLink) -> Result<ChainFile> {
+        let file = BufReader::with_capacity(1 << 20, File::open(path)?);
+        let mut file = SectionReader::start(file, key.as_ref())?;
 
         let mut header = None;
         let mut trailer = None;
@@ -74,8 +83,8 @@ impl ChainFile {
         let mut index_offsets = Vec::new();
 
         loop {
-            let offset = file.stream_position()?;
-            let Some((kind, content)) = read_section(&mut file)? else { break };
+            let offset = file.offset();
+            let Some((kind, content)) = file.read()? else { break };
             ensure!(trailer.is_none(), "unexpected data after the checkpoint file's trailer");
             let is_first = header.is_none();
             ensure!(
@@ -104,7 +113,7 @@ impl ChainFile {
         let trailer = trailer.context("checkpoint file is incomplete: missing trailer")?;
         let header = header.context("checkpoint file has no header")?;
         Ok(ChainFile {
-            path: path.to_owned(),
+            path: path.clone(),
             file,
             header,
             trailer,
@@ -116,8 +125,8 @@ impl ChainFile {
     }
 
     fn section(&mut self, at: u64, kind: SectionKind) -> Result<Vec<u8>> {
-        self.file.seek(SeekFrom::Start(at))?;
-        let section = read_section(&mut self.file)?.filter(|(found, _)| *found == kind);
+        self.file.seek(at)?;
+        let section = self.file.read()?.filter(|(found, _)| *found == kind);
         section
             .map(|(_, content)| content)
             .with_context(|| format!("{} changed while it was being read", self.path.display()))
@@ -140,18 +149,18 @@ impl CheckpointChain {
     /// Opens the files of a checkpoint chain, newest first.
     ///
     /// # Errors
-    /// Fails if a file is corrupt or missing, if `paths` is empty or longer than `CHAIN_MAX`, or if
-    /// its last file isn't a full checkpoint.
-    pub fn open(paths: &[PathBuf]) -> Result<CheckpointChain> {
+    /// Fails if a file is corrupt, missing or has another key, if `links` is empty or longer than
+    /// `CHAIN_MAX`, or if its last file isn't a full checkpoint.
+    pub fn open(links: &[ChainLink]) -> Result<CheckpointChain> {
         ensure!(
-            (1..=CHAIN_MAX).contains(&paths.len()),
+            (1..=CHAIN_MAX).contains(&links.len()),
             "invalid checkpoint chain length {}",
-            paths.len()
+            links.len()
         );
 
-        let files = paths.iter().map(|path| {
-            ChainFile::scan(path)
-                .with_context(|| format!("failed to read checkpoint file {}", path.display()))
+        let files = links.iter().map(|link| {
+            ChainFile::scan(link)
+                .with_context(|| format!("failed to read checkpoint file {}", link.path.display()))
         });
         let files = files.collect::<Result<Vec<_>>>()?;
         let last = files.last().map(|file| &file.header);

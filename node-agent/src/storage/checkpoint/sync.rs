@@ -4,18 +4,20 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
-use dray_model::checkpoint::{CHAIN_MAX, CheckpointFile};
+use dray_model::checkpoint::CheckpointFile;
 use dray_model::ids::CheckpointName;
 use dray_pki::connect::ExpectedPeer;
-use dray_proto::internal::FetchCheckpointRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
+use dray_proto::internal::{CheckpointKeys, FetchCheckpointRequest};
 
 use super::Checkpoints;
+use super::keys::key_of;
+use super::reader::ChainLink;
 use super::store::{CheckpointStore, create_private_file, digest_file};
 use crate::handle::publish;
 use crate::rpc;
@@ -108,26 +110,21 @@ async fn remove_unassigned(
     removed.is_err() || has_pending_imports
 }
 
-/// Returns the paths of a checkpoint's file and of all its bases, newest first. Fetches any that
-/// are missing.
+/// Returns a checkpoint's file and those of all its bases, newest first, each with its key from
+/// `keys`. Fetches any that are missing.
 pub(crate) async fn ensure_chain_local(
     checkpoints: &Checkpoints,
     name: &CheckpointName,
-) -> Result<Vec<PathBuf>> {
-    let mut paths = Vec::new();
-    let mut next = Some(name.clone());
-    while let Some(name) = next {
-        ensure!(paths.len() < CHAIN_MAX, "checkpoint chain exceeds {CHAIN_MAX} files");
-        let assignment = checkpoints.node.assignment();
-        let assigned = assignment.checkpoints.get(&name);
-        let assigned =
-            assigned.with_context(|| format!("checkpoint {name} is not assigned to this node"))?;
-        ensure_local(checkpoints, assigned).await?;
-        paths.push(checkpoints.store.path(&name));
-        next = assigned.subject.base.clone();
+    keys: &CheckpointKeys,
+) -> Result<Vec<ChainLink>> {
+    let mut links = Vec::new();
+    for assigned in checkpoints.assigned_chain(name)? {
+        ensure_local(checkpoints, &assigned).await?;
+        let path = checkpoints.store.path(&assigned.checkpoint);
+        links.push(ChainLink { path, key: key_of(&assigned, keys)? });
     }
 
-    Ok(paths)
+    Ok(links)
 }
 
 /// Fetches a checkpoint's file from another node unless it is already stored locally.

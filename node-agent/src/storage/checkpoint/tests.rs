@@ -8,7 +8,7 @@ use dray_proto::internal::{
 };
 use prost::Message as _;
 
-use super::format::{SectionKind, read_preamble, read_section, write_preamble, write_section};
+use super::format::{SectionKind, SectionReader, SectionWriter};
 use super::store::digest_file;
 use super::writer::INDEX_BLOCKS;
 use super::*;
@@ -87,21 +87,47 @@ fn task(changed: u64) -> Vec<MigrateRequest> {
     messages.map(|message| MigrateRequest { message: Some(message) }).collect()
 }
 
+/// Each file has a key of its own, which follows from its name.
+fn encrypted(path: &Path) -> ChainLink {
+    let key = [path.file_name().unwrap().as_encoded_bytes()[0]; 32];
+    ChainLink { path: path.to_owned(), key: Some(CheckpointKey::new(&key).unwrap()) }
+}
+
+fn plain(path: &Path) -> ChainLink {
+    ChainLink { path: path.to_owned(), key: None }
+}
+
+fn open(paths: &[PathBuf]) -> Result<CheckpointChain> {
+    CheckpointChain::open(&paths.iter().map(|path| encrypted(path)).collect::<Vec<_>>())
+}
+
+fn write_plain(path: &Path, messages: &[MigrateRequest]) {
+    let mut writer = CheckpointWriter::create(&plain(path), &header(None), None).unwrap();
+    for message in messages {
+        writer.put(message.clone()).unwrap();
+    }
+    writer.finish(&TRAILER).unwrap();
+}
+
 fn write(
     path: &Path,
     header: &CheckpointHeader,
     base: Option<&mut CheckpointChain>,
     messages: &[MigrateRequest],
 ) -> u64 {
-    let mut writer = CheckpointWriter::create(path, header, base).unwrap();
+    let mut writer = CheckpointWriter::create(&encrypted(path), header, base).unwrap();
     messages.iter().try_for_each(|message| writer.put(message.clone())).unwrap();
     writer.finish(&TRAILER).unwrap();
     std::fs::metadata(path).unwrap().len()
 }
 
 fn replayed(paths: &[PathBuf]) -> Result<Vec<MigrateRequest>> {
+    replay(open(paths)?)
+}
+
+fn replay(mut chain: CheckpointChain) -> Result<Vec<MigrateRequest>> {
     let mut all = Vec::new();
-    CheckpointChain::open(paths)?.replay(&mut |message| {
+    chain.replay(&mut |message| {
         all.push(message);
         Ok(())
     })?;
@@ -109,9 +135,9 @@ fn replayed(paths: &[PathBuf]) -> Result<Vec<MigrateRequest>> {
 }
 
 fn sections(path: &Path, kind: SectionKind) -> usize {
-    let mut file = std::io::BufReader::new(std::fs::File::open(path).unwrap());
-    read_preamble(&mut file).unwrap();
-    let all = std::iter::from_fn(|| read_section(&mut file).unwrap());
+    let file = std::fs::File::open(path).unwrap();
+    let mut file = SectionReader::start(file, encrypted(path).key.as_ref()).unwrap();
+    let all = std::iter::from_fn(|| file.read().unwrap());
     all.filter(|(found, _)| *found == kind).count()
 }
 
@@ -121,7 +147,7 @@ fn checkpoint_round_trips() {
     let path = dir.path().join("a");
     write(&path, &header(None), None, &task(0));
     assert_eq!(replayed(std::slice::from_ref(&path)).unwrap(), task(0));
-    let chain = CheckpointChain::open(&[path]).unwrap();
+    let chain = open(&[path]).unwrap();
     assert_eq!((chain.header(), chain.trailer()), (&header(None), &TRAILER));
 }
 
@@ -133,16 +159,84 @@ fn recorded_checkpoints_are_read() {
     let messages = [Message::Pages(pages), Message::End(MigrateEnd { bytes: 4096 })]
         .map(|message| MigrateRequest { message: Some(message) });
     let record = |dir: &Path| {
-        write(&dir.join("checkpoint"), &header(None), None, &messages);
+        write_plain(&dir.join("checkpoint"), &messages);
+        write(&dir.join("encrypted"), &header(None), None, &messages);
     };
 
     for sample in dray_samples::recorded("checkpoint", record) {
-        let paths = [sample.join("checkpoint")];
-        assert_eq!(replayed(&paths).unwrap(), messages);
-
-        let chain = CheckpointChain::open(&paths).unwrap();
-        assert_eq!((chain.header(), chain.trailer()), (&header(None), &TRAILER));
+        // Release 1.0 wrote no encrypted files.
+        let encrypted =
+            Some(encrypted(&sample.join("encrypted"))).filter(|link| link.path.exists());
+        for link in encrypted.into_iter().chain([plain(&sample.join("checkpoint"))]) {
+            let chain = CheckpointChain::open(&[link]).unwrap();
+            assert_eq!((chain.header(), chain.trailer()), (&header(None), &TRAILER));
+            assert_eq!(replay(chain).unwrap(), messages);
+        }
     }
+}
+
+#[test]
+fn encrypted_file_shows_nothing_and_needs_its_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    write_plain(&path("export"), &task(0));
+    write(&path("a"), &header(None), None, &task(0));
+
+    // The header's text, and a page that doesn't compress.
+    for secret in [&b"redis:7"[..], &noise(3, 32)] {
+        let shows = |name| {
+            std::fs::read(path(name)).unwrap().windows(secret.len()).any(|part| part == secret)
+        };
+        assert_eq!((shows("export"), shows("a")), (true, false));
+    }
+
+    for (link, reason) in [
+        (plain(&path("a")), "checkpoint export"),
+        (ChainLink { path: path("a"), ..encrypted(&path("b")) }, "another key"),
+        (encrypted(&path("export")), "should be encrypted"),
+    ] {
+        let refused = format!("{:#}", CheckpointChain::open(&[link]).unwrap_err());
+        assert!(refused.contains(reason), "{refused}");
+    }
+}
+
+#[test]
+fn sections_of_an_encrypted_file_cannot_be_exchanged() {
+    const PREAMBLE_BYTES: usize = 44;
+    let key = encrypted(Path::new("a")).key;
+    let [file, rewritten] = [(); 2].map(|()| {
+        let mut writer = SectionWriter::start(Vec::new(), key.as_ref()).unwrap();
+        writer.write(SectionKind::Blocks, vec![1; 8]).unwrap();
+        writer.write(SectionKind::Blocks, vec![2; 8]).unwrap();
+        writer.out
+    });
+    let (preamble, sections) = file.split_at(PREAMBLE_BYTES);
+    let (first, second) = sections.split_at(sections.len() / 2);
+    let read = |section: &[u8]| {
+        let file = [preamble, section].concat();
+        SectionReader::start(&file[..], key.as_ref()).unwrap().read().ok()
+    };
+
+    assert_eq!(read(first), Some(Some((SectionKind::Blocks, vec![1; 8]))));
+    assert_eq!(read(second), None);
+    assert_eq!(read(&rewritten[PREAMBLE_BYTES..]), None);
+}
+
+#[test]
+fn plain_file_can_be_imported_and_be_the_base_of_an_encrypted_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    write_plain(&path("old"), &task(0));
+
+    let export = std::fs::File::open(path("old")).unwrap();
+    let import = std::fs::File::create(path("a")).unwrap();
+    copy_with_key(export, import, encrypted(&path("a")).key.as_ref()).unwrap();
+    assert_eq!(replayed(&[path("a")]).unwrap(), task(0));
+
+    let mut base = CheckpointChain::open(&[plain(&path("old"))]).unwrap();
+    write(&path("b"), &header(Some("sha256:a")), Some(&mut base), &task(3));
+    let chain = CheckpointChain::open(&[encrypted(&path("b")), plain(&path("old"))]).unwrap();
+    assert_eq!(replay(chain).unwrap(), task(3));
 }
 
 #[test]
@@ -151,18 +245,15 @@ fn base_whose_index_names_missing_blocks_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let blocks = vec![BlockRun { depth, first: 0, count: 1 }];
         let index = CheckpointIndex { hashes: vec![7; 16].into(), blocks }.encode_to_vec();
-        let mut file = std::fs::File::create(dir.path().join("a")).unwrap();
-        write_preamble(&mut file).unwrap();
-        write_section(&mut file, SectionKind::Header, &serde_json::to_vec(&header(None)).unwrap())
-            .unwrap();
-        write_section(&mut file, SectionKind::Index, &zstd::bulk::compress(&index, 1).unwrap())
-            .unwrap();
-        write_section(&mut file, SectionKind::Trailer, &serde_json::to_vec(&TRAILER).unwrap())
-            .unwrap();
+        let file = std::fs::File::create(dir.path().join("a")).unwrap();
+        let mut file = SectionWriter::start(file, None).unwrap();
+        file.write(SectionKind::Header, serde_json::to_vec(&header(None)).unwrap()).unwrap();
+        file.write(SectionKind::Index, zstd::bulk::compress(&index, 1).unwrap()).unwrap();
+        file.write(SectionKind::Trailer, serde_json::to_vec(&TRAILER).unwrap()).unwrap();
 
-        let mut base = CheckpointChain::open(&[dir.path().join("a")]).unwrap();
+        let mut base = CheckpointChain::open(&[plain(&dir.path().join("a"))]).unwrap();
         let next = CheckpointWriter::create(
-            &dir.path().join("b"),
+            &plain(&dir.path().join("b")),
             &header(Some("sha256:a")),
             Some(&mut base),
         );
@@ -175,11 +266,11 @@ fn incremental_checkpoint_stores_only_changes() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let full = write(&path("a"), &header(None), None, &task(0));
-    let mut base = CheckpointChain::open(&[path("a")]).unwrap();
+    let mut base = open(&[path("a")]).unwrap();
     let less = write(&path("b"), &header(Some("sha256:a")), Some(&mut base), &task(3));
     assert!(less < full / 20, "{less} of {full}");
 
-    let mut base = CheckpointChain::open(&[path("b"), path("a")]).unwrap();
+    let mut base = open(&[path("b"), path("a")]).unwrap();
     let least = write(&path("c"), &header(Some("sha256:b")), Some(&mut base), &task(3));
     assert!(least < less, "{least} of {less}");
     assert_eq!(replayed(&[path("b"), path("a")]).unwrap(), task(3));
@@ -205,7 +296,7 @@ fn large_index_spans_sections() {
     assert_eq!(sections(&path("a"), SectionKind::Index), 2);
 
     // An incremental checkpoint reuses the blocks of both index sections.
-    let mut base = CheckpointChain::open(&[path("a")]).unwrap();
+    let mut base = open(&[path("a")]).unwrap();
     write(&path("b"), &header(Some("sha256:a")), Some(&mut base), &messages);
     assert_eq!(replayed(&[path("b"), path("a")]).unwrap(), messages);
     assert_eq!(
@@ -290,9 +381,11 @@ fn unsupported_format_error_names_both_versions() {
     let old = b"DRAYCKPT\x01\0\0\0sections";
     std::fs::write(&path, old).unwrap();
 
-    let refused =
-        format!("{:#}", CheckpointChain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
-    assert!(refused.contains("has format 1, and this agent supports only format 4"), "{refused}");
+    let refused = format!("{:#}", open(std::slice::from_ref(&path)).map(drop).unwrap_err());
+    assert!(
+        refused.contains("has format 1, and this agent supports only formats 4 and 5"),
+        "{refused}"
+    );
 
     assert_eq!(std::fs::read(&path).unwrap(), old);
 }

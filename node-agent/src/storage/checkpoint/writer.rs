@@ -1,8 +1,7 @@
 //! Writes a migration stream to a checkpoint file.
 
 use std::fs::File;
-use std::io::Write;
-use std::path::Path;
+use std::io::{BufWriter, Write};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -11,11 +10,12 @@ use dray_proto::internal::{CheckpointEntry, CheckpointIndex, Coding, MigrateRequ
 use prost::Message as _;
 
 use super::blocks::{BlockIndex, BlockLocation, ContentType, encode_runs, hash, split_blocks};
+use super::cipher::CheckpointKey;
 use super::format::{
-    BLOCK_SECTION_BYTES_MAX, CheckpointHeader, CheckpointTrailer, SectionKind, ZSTD_LEVEL,
-    write_preamble, write_section,
+    BLOCK_SECTION_BYTES_MAX, CheckpointHeader, CheckpointTrailer, SectionKind, SectionWriter,
+    ZSTD_LEVEL,
 };
-use super::reader::CheckpointChain;
+use super::reader::{ChainLink, CheckpointChain};
 use super::store::create_private_file;
 
 /// Target size of a checkpoint file's section of data blocks, in bytes. Blocks are never split, so
@@ -30,8 +30,8 @@ pub(super) const INDEX_BLOCKS: usize = 64 << 10;
 
 /// Writer of a checkpoint file.
 #[derive(Debug)]
-pub struct CheckpointWriter {
-    file: std::io::BufWriter<File>,
+pub struct CheckpointWriter<W = BufWriter<File>> {
+    sections: SectionWriter<W>,
     index: BlockIndex,
     lengths: Vec<u32>,
     blocks: Vec<u8>,
@@ -41,20 +41,46 @@ pub struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// Creates a checkpoint file at `path`, which must not exist. With a `base` checkpoint, the
+    /// Creates a checkpoint file, which must not exist. With a `base` checkpoint, the
     /// file is incremental: only data blocks that the base lacks are stored.
     ///
     /// # Errors
-    /// Fails if `path` exists or can't be written, or if the block index of `base` is unreadable or
-    /// corrupt. A partly written file isn't removed.
+    /// Fails if the file exists or can't be written, or if the block index of `base` is unreadable
+    /// or corrupt. A partly written file isn't removed.
     pub fn create(
-        path: &Path,
+        ChainLink { path, key }: &ChainLink,
         header: &CheckpointHeader,
         base: Option<&mut CheckpointChain>,
     ) -> Result<CheckpointWriter> {
-        let mut file = std::io::BufWriter::new(create_private_file(path)?);
-        write_preamble(&mut file)?;
-        write_section(&mut file, SectionKind::Header, &serde_json::to_vec(header)?)?;
+        let file = BufWriter::new(create_private_file(path)?);
+        CheckpointWriter::start(file, key.as_ref(), header, base)
+    }
+
+    /// Syncs the data written so far to disk, to shorten the final sync.
+    pub(crate) fn sync(&mut self) -> Result<()> {
+        let file = &mut self.sections.out;
+        let synced = file.flush().and_then(|()| file.get_ref().sync_data());
+        synced.context("failed to sync the checkpoint file")
+    }
+
+    /// Writes the checkpoint file's remaining sections and syncs it to disk.
+    pub(crate) fn finish(self, trailer: &CheckpointTrailer) -> Result<()> {
+        let mut file = self.end(trailer)?;
+        let synced = file.flush().and_then(|()| file.get_ref().sync_all());
+        synced.context("failed to sync the checkpoint file")
+    }
+}
+
+impl<W: Write> CheckpointWriter<W> {
+    /// Starts to write a checkpoint to `out`, encrypted if there is a `key`.
+    pub(crate) fn start(
+        out: W,
+        key: Option<&CheckpointKey>,
+        header: &CheckpointHeader,
+        base: Option<&mut CheckpointChain>,
+    ) -> Result<Self> {
+        let mut sections = SectionWriter::start(out, key)?;
+        sections.write(SectionKind::Header, serde_json::to_vec(header)?)?;
 
         let index = match base {
             Some(base) => BlockIndex::from_base(base.index()?),
@@ -62,7 +88,7 @@ impl CheckpointWriter {
         };
 
         Ok(CheckpointWriter {
-            file,
+            sections,
             index,
             lengths: Vec::new(),
             blocks: Vec::new(),
@@ -167,19 +193,13 @@ impl CheckpointWriter {
         content.extend(compress(&self.blocks)?);
         self.blocks.clear();
 
-        write_section(&mut self.file, SectionKind::Blocks, &content)
+        self.sections.write(SectionKind::Blocks, content)
     }
 
     fn flush_recipe(&mut self) -> Result<()> {
         let content = compress(&self.recipe)?;
         self.recipe.clear();
-        write_section(&mut self.file, SectionKind::Recipe, &content)
-    }
-
-    /// Syncs the data written so far to disk, to shorten the final sync.
-    pub(crate) fn sync(&mut self) -> Result<()> {
-        let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_data());
-        synced.context("failed to sync the checkpoint file")
+        self.sections.write(SectionKind::Recipe, content)
     }
 
     /// Returns the number of payload bytes appended so far.
@@ -187,14 +207,13 @@ impl CheckpointWriter {
         self.content_bytes
     }
 
-    /// Writes the checkpoint file's remaining sections and syncs it to disk.
-    pub(crate) fn finish(mut self, trailer: &CheckpointTrailer) -> Result<()> {
+    /// Writes the remaining sections, and returns the output, which has yet to be flushed.
+    pub(crate) fn end(mut self, trailer: &CheckpointTrailer) -> Result<W> {
         self.flush_blocks()?;
         self.flush_recipe()?;
         self.write_index()?;
-        write_section(&mut self.file, SectionKind::Trailer, &serde_json::to_vec(trailer)?)?;
-        let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_all());
-        synced.context("failed to sync the checkpoint file")
+        self.sections.write(SectionKind::Trailer, serde_json::to_vec(trailer)?)?;
+        Ok(self.sections.out)
     }
 
     fn write_index(&mut self) -> Result<()> {
@@ -204,7 +223,7 @@ impl CheckpointWriter {
                 hashes: some.iter().flat_map(|(hash, _)| **hash).collect(),
                 blocks: encode_runs(some.iter().map(|(_, location)| **location)),
             };
-            write_section(&mut self.file, SectionKind::Index, &compress(&index.encode_to_vec())?)?;
+            self.sections.write(SectionKind::Index, compress(&index.encode_to_vec())?)?;
         }
         Ok(())
     }

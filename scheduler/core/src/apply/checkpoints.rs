@@ -20,7 +20,7 @@ use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Node, Task};
 use super::admission::check_periodic_checkpoint;
 use super::namespaces::check_within;
 use super::stale_assumption;
-use crate::checkpoints::{chain, over_replicated};
+use crate::checkpoints::{chain, choose_key, over_replicated};
 use crate::command::{CheckpointRequest, ImportedCheckpoint};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
@@ -148,7 +148,7 @@ fn subject(state: &State, task: &Task, base: Option<&CheckpointName>) -> Option<
         revision: task.revision,
         ip: task.ip,
         base: base.cloned(),
-        key: None,
+        key: choose_key(state),
     })
 }
 

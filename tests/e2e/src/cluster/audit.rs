@@ -2,8 +2,6 @@
 //! independently of what the cluster reports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -473,29 +471,29 @@ fn run_in_netns(cluster: &Cluster, node: &str, command: &[&str]) -> Result<Strin
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the base of checkpoint `name`, read from the file header (`docs/checkpoint-format.md`)
-/// on the first node that has the file.
+/// Returns the base of checkpoint `name`, from the assignment of the first node that has the file.
+/// The file itself is encrypted.
 fn base_of(dirs: &[PathBuf], name: &str) -> Result<Option<String>> {
-    let file = dirs.iter().find_map(|dir| File::open(dir.join(format!("{name}.dray"))).ok());
-    let mut file =
-        file.with_context(|| format!("file of checkpoint {name} not found on any node"))?;
+    let dir = dirs.iter().find(|dir| dir.join(format!("{name}.dray")).exists());
+    let dir = dir.with_context(|| format!("file of checkpoint {name} not found on any node"))?;
 
-    // Layout: "DRAYCKPT", version, section kind, section length, section checksum.
-    let mut length = [0; 4];
-    let mut header = Vec::new();
-    file.seek(SeekFrom::Start(13))?;
-    file.read_exact(&mut length)?;
-    file.seek(SeekFrom::Current(4))?;
-    file.take(u32::from_le_bytes(length).into()).read_to_end(&mut header)?;
-
-    let header: Header = serde_json::from_slice(&header)
-        .with_context(|| format!("failed to parse the header of checkpoint {name}"))?;
-    Ok(header.subject.base)
+    let json = std::fs::read(dir.with_file_name("state/last-assignment.json"))?;
+    let mut assignment: Assignment = serde_json::from_slice(&json)?;
+    let assigned = assignment.checkpoints.remove(name);
+    Ok(assigned
+        .with_context(|| format!("checkpoint {name} isn't assigned to its node"))?
+        .subject
+        .base)
 }
 
-/// The part of a checkpoint header that names the base checkpoint.
+/// The part of a node's assignment that names the bases of checkpoints.
 #[derive(Debug, Deserialize)]
-struct Header {
+struct Assignment {
+    checkpoints: BTreeMap<String, AssignedCheckpoint>,
+}
+
+#[derive(Debug, Deserialize)]
+struct AssignedCheckpoint {
     subject: Subject,
 }
 

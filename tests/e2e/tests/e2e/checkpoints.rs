@@ -1,5 +1,7 @@
 //! Checkpoints: rolling a task back, resuming it on another node, and cloning it.
 
+mod encryption;
+
 use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;
 
