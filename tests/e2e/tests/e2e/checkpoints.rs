@@ -1,6 +1,7 @@
 //! Checkpoints: rolling a task back, resuming it on another node, and cloning it.
 
 mod encryption;
+mod trial;
 
 use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;
@@ -358,6 +359,7 @@ fn failed_checkpoint_leaves_task_running() -> Result<()> {
             ("frozen", FaultPoint::SourceDumping),
             ("dumped", FaultPoint::SourceFrozen),
             ("written", FaultPoint::CheckpointWritten),
+            ("tried", FaultPoint::CheckpointRestored),
         ] {
             let failpoint = cluster.failpoint(&before.node, point, FaultAction::Fail)?;
             let arguments = ["checkpoint", "create", "counter-0", "--name", name];
