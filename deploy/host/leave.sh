@@ -24,6 +24,7 @@ stop_node() {
     ip rule show | sed -nE 's/^([0-9]+):.*(iif dray0 |iif lo ipproto udp dport .* lookup 51820).*/\1/p' |
         while read -r priority; do ip rule delete priority "$priority"; done
     for family in bridge ip; do nft delete table "$family" dray 2>/dev/null || true; done
+    nft delete table bridge dray_udp 2>/dev/null || true
 }
 
 erase_scheduler() {

@@ -1,8 +1,8 @@
 //! The node's nftables firewall: anti-spoofing, network policy, published ports and NAT.
 //!
 //! [`rules::render`] renders the whole ruleset as one file, which `nft` applies atomically: the
-//! node is never without rules or with only some of them. Dray's tables are named `dray`. Other
-//! tables are left alone, and packets that they drop stay dropped.
+//! node is never without rules or with only some of them. Dray's tables are named `dray` and
+//! `dray_udp`. Other tables are left alone, and packets that they drop stay dropped.
 
 mod rules;
 mod sets;
@@ -12,13 +12,21 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::{fs, io};
 
-pub(crate) use sets::list_addresses;
+pub(crate) use sets::{add_udp_requests, list_addresses, list_udp_requests};
 
 use crate::address::HOST_END_PREFIX;
 use crate::flows::{PublishedPort, Transport};
 use crate::netns::NetNsError;
 use crate::node::{NodeNetwork, set_sysctl};
 use crate::{flows, tool};
+
+/// The mark of a packet for a task that the rules have let pass. A packet without it has arrived
+/// while the rules were missing. The kernel clears a packet's mark when it leaves a container.
+pub const FILTERED_MARK: u32 = 0xd7a0;
+/// The mark of a datagram for a closed task from a peer that the task doesn't admit.
+const UNADMITTED_MARK: u32 = 0xd7a1;
+/// The mark of a closed task's datagram to a peer that the task doesn't admit.
+const REQUEST_MARK: u32 = 0xd7a2;
 
 /// The binary that loads the ruleset.
 const NFT: &str = "nft";

@@ -30,6 +30,7 @@ use rtnetlink::packet_route::rule::RuleAttribute;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BRIDGE;
+use crate::firewall::{add_udp_requests, list_udp_requests};
 use crate::netfilter::{self, NetfilterSocket};
 use crate::netlink::LinkError;
 use crate::netns::NetNsError;
@@ -61,16 +62,17 @@ const LIBERAL: u8 = 0x08;
 const TCP_FLAGS_ORIGINAL: u16 = 4;
 const TCP_FLAGS_REPLY: u16 = 5;
 
-/// A connection between a task and a host outside the cluster.
+/// A connection between a task and a host outside the cluster, or a UDP request whose replies the
+/// task's ingress policy must admit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Flow {
     /// The task's address and port.
     pub task: SocketAddrV4,
-    /// The external peer's address and port.
+    /// The peer's address and port.
     pub outside: SocketAddrV4,
     pub transport: Transport,
-    /// Overlay address of the node that performs NAT for the connection. `None` for a UDP flow from
-    /// a floating IP, which is tracked only so that the firewall admits its replies.
+    /// Overlay address of the node that performs NAT for the connection. `None` for a UDP flow
+    /// without NAT, which is tracked only so that the firewall admits its replies.
     pub gateway: Option<Ipv4Addr>,
 }
 
@@ -80,6 +82,8 @@ pub enum FlowError {
     /// A conntrack netlink request failed.
     #[error("failed to access the conntrack table")]
     Conntrack(#[source] io::Error),
+    #[error("failed to access the firewall's record of UDP requests")]
+    Requests(#[source] io::Error),
     /// The route to the node that performs NAT for an external connection could not be added.
     #[error(transparent)]
     Route(#[from] LinkError),
@@ -137,6 +141,17 @@ impl NodeNetwork {
         })
     }
 
+    /// Lists the UDP requests of a task with an ingress policy that may still be answered.
+    ///
+    /// # Errors
+    /// Fails if the node's namespace can't be entered or the firewall's set can't be listed.
+    pub fn list_udp_requests(&self, address: Ipv4Addr) -> Result<Vec<Flow>, FlowError> {
+        let requests = self.namespace().run(list_udp_requests)?.map_err(FlowError::Requests)?;
+        let own = requests.into_iter().filter(|(task, _)| *task.ip() == address);
+        let transport = Transport::Udp;
+        Ok(own.map(|(task, outside)| Flow { task, outside, transport, gateway: None }).collect())
+    }
+
     /// Counts, per task, the external connections for which this node performs NAT, including tasks
     /// that now run elsewhere.
     ///
@@ -154,14 +169,24 @@ impl NodeNetwork {
     }
 
     /// Routes the external connections of a task that migrated here through the nodes where they
-    /// were opened, which still perform NAT for them.
+    /// were opened, which still perform NAT for them. Its ingress policy then admits the replies to
+    /// its UDP flows.
     ///
     /// # Errors
     /// Stops at the first route or conntrack entry that the kernel rejects. Earlier ones stay, and
     /// the call can be repeated.
     pub async fn route_via_gateways(&self, flows: &[Flow]) -> Result<(), FlowError> {
-        let own = self.spec().overlay.addr();
-        let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != Some(own)).collect();
+        let udp = flows.iter().filter(|flow| flow.transport == Transport::Udp);
+        let requests: Vec<_> = udp.map(|flow| (flow.task, flow.outside)).collect();
+        self.namespace().run(|| add_udp_requests(&requests))?.map_err(FlowError::Requests)?;
+
+        let overlay = self.spec().overlay;
+        let needs_entry = |flow: &&Flow| match flow.gateway {
+            Some(gateway) => gateway != overlay.addr(),
+            // The flow is from a floating IP.
+            None => !overlay.contains(flow.task.ip()),
+        };
+        let elsewhere: Vec<&Flow> = flows.iter().filter(needs_entry).collect();
         let gateways: BTreeSet<Ipv4Addr> =
             elsewhere.iter().filter_map(|flow| flow.gateway).collect();
         for gateway in gateways {

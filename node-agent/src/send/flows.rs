@@ -1,4 +1,4 @@
-//! Lists the conntrack entries that migrate with a task.
+//! Lists the conntrack entries and the recorded UDP requests that migrate with a task.
 
 use std::net::IpAddr;
 
@@ -43,7 +43,11 @@ pub(super) fn external_flows(
             return Ok(Vec::new());
         }
 
-        Ok(network
-            .list_flows_and_drop_handshakes(task.ip, task.floating_ip.map(|ip| ip.address))?)
+        let floating_ip = task.floating_ip.map(|ip| ip.address);
+        let mut flows = network.list_flows_and_drop_handshakes(task.ip, floating_ip)?;
+        if task.network.allow_from.is_some() {
+            flows.extend(network.list_udp_requests(task.ip)?);
+        }
+        Ok(flows)
     })
 }

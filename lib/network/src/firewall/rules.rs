@@ -1,14 +1,16 @@
 //! Renders the firewall's nftables ruleset as text, without applying it. [`bridge`] has the rules
-//! for frames between tasks, [`filter`] those for packets that the node handles, and this file NAT.
+//! for frames between tasks, [`udp`] those for UDP replies, [`filter`] those for packets that the
+//! node handles, and this file NAT.
 
 mod bridge;
 mod filter;
+mod udp;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::Ipv4Addr;
 
-use super::FirewallRules;
+use super::{FILTERED_MARK, FirewallRules};
 use crate::bridge::BRIDGE;
 use crate::flows::{GATEWAY_MARK, GATEWAY_MARK_MASK, PublishedPort, Transport};
 use crate::node::NodeSpec;
@@ -32,6 +34,7 @@ pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
         emptied.concat(),
         bridge::table(node, rules),
         bridge::floating_replies(node, rules),
+        udp::table(),
         filter::table(node, rules),
         nat(node, rules),
         probes(node),
@@ -156,6 +159,12 @@ table ip dray {{
         oifname "{BRIDGE}" ct status dnat ip daddr != @here masquerade
         # Connections from tasks to the outside.
         oifname != "{BRIDGE}" ip saddr {overlay_range} masquerade
+    }}
+
+    # This comes last, because other firewalls use the mark too.
+    chain filtered {{
+        type filter hook postrouting priority 1000; policy accept;
+        oifname "{BRIDGE}" meta mark set {FILTERED_MARK:#x}
     }}
 }}
 "#

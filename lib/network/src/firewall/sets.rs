@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_netfilter::nftables::{
@@ -19,11 +19,25 @@ use crate::address::{Mac, host_end_name};
 use crate::netfilter::{NetfilterSocket, message};
 
 const TABLE: &str = "dray";
+/// The bridge table with the set of the closed tasks' UDP requests.
+pub(super) const UDP_TABLE: &str = "dray_udp";
+pub(super) const REQUESTS_SET: &str = "requests";
 
-/// Whether both of Dray's tables exist.
+/// The elements of one request fit into a netlink attribute, which has at most 64 KiB.
+const ELEMENTS_PER_REQUEST: usize = 1024;
+
+/// The address and port of a task, and those of its peer.
+pub(crate) type Endpoints = (SocketAddrV4, SocketAddrV4);
+
+/// Whether all of Dray's tables exist.
 pub(super) fn are_loaded() -> io::Result<bool> {
-    let requests = [NetfilterProtoFamily::Bridge, NetfilterProtoFamily::IPv4].map(|family| {
-        let table = TableMessage { attributes: vec![TableAttribute::Name(TABLE.into())] };
+    let tables = [
+        (NetfilterProtoFamily::Bridge, TABLE),
+        (NetfilterProtoFamily::Bridge, UDP_TABLE),
+        (NetfilterProtoFamily::IPv4, TABLE),
+    ];
+    let requests = tables.map(|(family, name)| {
+        let table = TableMessage { attributes: vec![TableAttribute::Name(name.into())] };
         (message(family, NfTablesMessage::GetTable(table)), NLM_F_ACK)
     });
 
@@ -35,7 +49,7 @@ pub(super) fn are_loaded() -> io::Result<bool> {
 
 /// Adds instances to the anti-spoofing sets, in one transaction.
 pub(super) fn add_instances(instances: &BTreeMap<String, Ipv4Addr>) -> io::Result<()> {
-    let mut requests = vec![(batch_marker(ControlMessage::BatchBegin), 0)];
+    let mut additions = Vec::new();
     for (instance, &address) in instances {
         // Each part of a concatenated key is padded to a multiple of four bytes.
         let sender = [&Mac::of(address).0[..], &[0; 2], &address.octets()].concat();
@@ -43,18 +57,42 @@ pub(super) fn add_instances(instances: &BTreeMap<String, Ipv4Addr>) -> io::Resul
         owner.resize(libc::IFNAMSIZ, 0);
         owner.extend(&sender);
 
-        requests.push((new_element("owners", owner), NLM_F_CREATE | NLM_F_ACK));
-        requests.push((new_element("senders", sender), NLM_F_CREATE | NLM_F_ACK));
+        additions.push(new_elements(TABLE, "owners", [owner]));
+        additions.push(new_elements(TABLE, "senders", [sender]));
     }
-    requests.push((batch_marker(ControlMessage::BatchEnd), 0));
 
-    NetfilterSocket::open()?.request(requests)
+    commit(additions)
 }
 
-/// Lists one of the dynamic sets of the table `ip dray`. A set that isn't loaded is empty.
+/// Records UDP requests as if the tasks had just sent them. Does nothing if the firewall isn't
+/// loaded.
+pub(crate) fn add_udp_requests(requests: &[Endpoints]) -> io::Result<()> {
+    for part in requests.chunks(ELEMENTS_PER_REQUEST) {
+        let keys = part.iter().map(|(task, peer)| [encode(*task), encode(*peer)].concat());
+        match commit(vec![new_elements(UDP_TABLE, REQUESTS_SET, keys)]) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => break,
+            added => added?,
+        }
+    }
+    Ok(())
+}
+
+/// Lists the UDP requests of closed tasks that may still be answered.
+pub(crate) fn list_udp_requests() -> io::Result<Vec<Endpoints>> {
+    let keys = list_keys(NetfilterProtoFamily::Bridge, select(UDP_TABLE, REQUESTS_SET))?;
+    Ok(keys.iter().filter_map(|key| decode_endpoints(key)).collect())
+}
+
+/// Lists one of the dynamic sets of addresses in the table `ip dray`.
 pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
-    let request = message(NetfilterProtoFamily::IPv4, NfTablesMessage::GetSetElement(select(set)));
-    let mut addresses = Vec::new();
+    let keys = list_keys(NetfilterProtoFamily::IPv4, select(TABLE, set))?;
+    Ok(keys.iter().filter_map(|key| Some(Ipv4Addr::from(*key.first_chunk::<4>()?))).collect())
+}
+
+/// Lists the keys of a set. A set that isn't loaded is empty.
+fn list_keys(family: NetfilterProtoFamily, set: SetElementMessage) -> io::Result<Vec<Vec<u8>>> {
+    let request = message(family, NfTablesMessage::GetSetElement(set));
+    let mut keys = Vec::new();
 
     let listed = NetfilterSocket::open()?.dump(request, |reply| {
         let NetfilterMessageInner::NfTables(NfTablesMessage::NewSetElement(part)) = reply.inner
@@ -64,38 +102,66 @@ pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
 
         for attribute in part.attributes {
             if let SetElementList::Elements(elements) = attribute {
-                addresses.extend(elements.iter().filter_map(address_of));
+                keys.extend(elements.into_iter().filter_map(key_of));
             }
         }
     });
     match listed {
-        Ok(_) => Ok(addresses),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(addresses),
+        Ok(()) => Ok(keys),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(keys),
         Err(error) => Err(error),
     }
 }
 
-fn address_of(element: &ListAttribute<SetElementAttribute>) -> Option<Ipv4Addr> {
+fn key_of(element: ListAttribute<SetElementAttribute>) -> Option<Vec<u8>> {
     let ListAttribute::Element(attributes) = element else { return None };
-    attributes.iter().find_map(|attribute| match attribute {
-        SetElementAttribute::Key(DataAttribute::Value(key)) => {
-            Some(Ipv4Addr::from(*key.first_chunk::<4>()?))
-        }
+    attributes.into_iter().find_map(|attribute| match attribute {
+        SetElementAttribute::Key(DataAttribute::Value(key)) => Some(key),
         _ => None,
     })
 }
 
-fn select(set: &str) -> SetElementMessage {
+/// Encodes an `ipv4_addr . inet_service`.
+fn encode(endpoint: SocketAddrV4) -> Vec<u8> {
+    [&endpoint.ip().octets()[..], &endpoint.port().to_be_bytes(), &[0; 2]].concat()
+}
+
+fn decode_endpoints(key: &[u8]) -> Option<Endpoints> {
+    let ([task, peer], []) = key.as_chunks() else { return None };
+    Some((decode(*task), decode(*peer)))
+}
+
+fn decode([a, b, c, d, high, low, _, _]: [u8; 8]) -> SocketAddrV4 {
+    SocketAddrV4::new(Ipv4Addr::new(a, b, c, d), u16::from_be_bytes([high, low]))
+}
+
+fn select(table: &str, set: &str) -> SetElementMessage {
     SetElementMessage {
-        attributes: vec![SetElementList::Table(TABLE.into()), SetElementList::Set(set.into())],
+        attributes: vec![SetElementList::Table(table.into()), SetElementList::Set(set.into())],
     }
 }
 
-fn new_element(set: &str, key: Vec<u8>) -> NetfilterMessage {
-    let element = ListAttribute::Element(vec![SetElementAttribute::Key(DataAttribute::Value(key))]);
-    let mut body = select(set);
-    body.attributes.push(SetElementList::Elements(vec![element]));
+/// Builds the request that adds elements to a set of a bridge table.
+fn new_elements(
+    table: &str,
+    set: &str,
+    keys: impl IntoIterator<Item = Vec<u8>>,
+) -> NetfilterMessage {
+    let elements = keys.into_iter().map(|key| {
+        ListAttribute::Element(vec![SetElementAttribute::Key(DataAttribute::Value(key))])
+    });
+    let mut body = select(table, set);
+    body.attributes.push(SetElementList::Elements(elements.collect()));
     message(NetfilterProtoFamily::Bridge, NfTablesMessage::NewSetElement(body))
+}
+
+/// Sends requests that add elements, as one transaction.
+fn commit(additions: Vec<NetfilterMessage>) -> io::Result<()> {
+    let mut requests = vec![(batch_marker(ControlMessage::BatchBegin), 0)];
+    requests.extend(additions.into_iter().map(|addition| (addition, NLM_F_CREATE | NLM_F_ACK)));
+    requests.push((batch_marker(ControlMessage::BatchEnd), 0));
+
+    NetfilterSocket::open()?.request(requests)
 }
 
 fn batch_marker(marker: ControlMessage) -> NetfilterMessage {

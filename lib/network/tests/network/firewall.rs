@@ -220,29 +220,81 @@ async fn ingress_policy_admits_only_listed_clients() {
     );
 }
 
+fn bind_udp(container: &Container, port: u16) -> UdpSocket {
+    let address = container.address;
+    let socket = container.namespace.run(|| UdpSocket::bind((address, port)).unwrap()).unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    socket
+}
+
+fn delivers(from: &UdpSocket, to: &UdpSocket) -> bool {
+    from.send_to(b"?", to.local_addr().unwrap()).unwrap();
+    to.recv(&mut [0]).is_ok()
+}
+
+#[tokio::test]
+async fn ingress_policy_admits_only_udp_replies_from_others() {
+    let (lab, [closed, stranger, friend]) = setup().await;
+    let ingress_restricted = [(VICTIM, [PEER].into())].into();
+    let rules = FirewallRules { ingress_restricted, ..rules(&lab, &[&closed, &stranger]) };
+    lab.nodes[0].apply_firewall(&rules).unwrap();
+
+    let [own, other, admitted] = [&closed, &stranger, &friend].map(|one| bind_udp(one, 51_820));
+    assert!(!delivers(&other, &own));
+    assert!(delivers(&admitted, &own) && delivers(&own, &admitted));
+    assert_eq!(lab.nodes[0].list_udp_requests(VICTIM).unwrap(), []);
+
+    assert!(delivers(&own, &other));
+    lab.nodes[0].apply_firewall(&rules).unwrap();
+    assert!(delivers(&other, &own), "a reload must keep the request");
+    assert!(!delivers(&bind_udp(&stranger, 51_821), &own), "only the requested port may reply");
+}
+
+#[tokio::test]
+async fn udp_requests_migrate_with_their_task() {
+    let (lab, [source, near, far]) = setup().await;
+    let target = lab.blocked_container(1, "v-0@2", VICTIM).await;
+    for (node, containers) in lab.nodes.iter().zip([[&source, &near], [&target, &far]]) {
+        let ingress_restricted = [(VICTIM, [].into())].into();
+        node.apply_firewall(&FirewallRules { ingress_restricted, ..rules(&lab, &containers) })
+            .unwrap();
+    }
+
+    let [before, near, far] = [&source, &near, &far].map(|one| bind_udp(one, 40_000));
+    assert!(delivers(&before, &near));
+    assert!(delivers(&before, &far) && delivers(&far, &before));
+
+    let requests = lab.nodes[0].list_udp_requests(VICTIM).unwrap();
+    lab.nodes[0].block_ingress(&source.instance).await.unwrap();
+    lab.forward(&[(VICTIM, 1), (ATTACKER, 0), (PEER, 1)]).await;
+    lab.nodes[1].unblock_ingress(&target.instance, VICTIM).await.unwrap();
+
+    let after = bind_udp(&target, 40_000);
+    assert!(!delivers(&near, &after), "control: the target hasn't seen the request");
+    lab.nodes[1].route_via_gateways(&requests).await.unwrap();
+    assert!(delivers(&near, &after));
+}
+
 #[tokio::test]
 async fn ingress_policy_drops_broadcasts() {
     let (lab, [victim, attacker, _friend]) = setup().await;
     let header = [0x45, 0, 0, 20, 0, 0, 0, 0, 64, 253, 0, 0];
-    let frame = [
-        &[0xff; 6][..],
-        &Mac::of(ATTACKER).0,
-        &[8, 0],
-        &header,
-        &ATTACKER.octets(),
-        &[10, 88, 255, 255],
-    ]
-    .concat();
-    let gets = || arrives(&victim.namespace, &frame, || send_frame(&attacker.namespace, &frame));
+    let packet = [&header[..], &ATTACKER.octets(), &[10, 88, 255, 255]].concat();
+    let gets = || {
+        [[0xff; 6], Mac::of(VICTIM).0].map(|to| {
+            let frame = [&to[..], &Mac::of(ATTACKER).0, &[8, 0], &packet].concat();
+            arrives(&victim.namespace, &frame, || send_frame(&attacker.namespace, &frame))
+        })
+    };
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
-    assert!(gets(), "control: the broadcast must reach an unrestricted task");
+    assert_eq!(gets(), [true; 2], "control: the broadcast must reach an unrestricted task");
 
     let ingress_restricted = [(VICTIM, [PEER].into())].into();
     lab.nodes[0]
         .apply_firewall(&FirewallRules { ingress_restricted, ..rules(&lab, &[&victim, &attacker]) })
         .unwrap();
 
-    assert!(!gets());
+    assert_eq!(gets(), [false; 2]);
 }
 
 #[tokio::test]
@@ -282,6 +334,8 @@ async fn fragments_cannot_bypass_ingress_policy() {
     let [receiver, sender] =
         [&victim, &attacker].map(|one| one.namespace.run(bind(one.address)).unwrap());
     receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    receiver.send_to(b"request", (ATTACKER, 40_000)).unwrap();
+    sender.recv(&mut [0; 9]).unwrap();
     sender.send_to(&[0; 5000], (VICTIM, 40_000)).unwrap();
 
     assert_eq!(receiver.recv(&mut [0; 9000]).unwrap(), 5000);
@@ -418,7 +472,7 @@ async fn foreign_tables_are_kept() {
     nft("add table ip somebody");
     lab.nodes[0].apply_firewall(&rules(&lab, &[])).unwrap();
     lab.nodes[0].apply_firewall(&rules(&lab, &[])).unwrap();
-    assert_eq!(nft("list tables").lines().count(), 3);
+    assert_eq!(nft("list tables").lines().count(), 4);
     assert!(lab.nodes[0].check_firewall().unwrap());
     nft("flush ruleset");
 

@@ -1,14 +1,17 @@
 //! Renders the nftables `bridge` table, which sees the Ethernet frames between bridge ports.
 //!
-//! A task is *closed* if it has an ingress policy. These rules use no connection tracking.
+//! A task is *closed* if it has an ingress policy. These rules use no connection tracking:
+//! flags tell a TCP reply, and [`super::udp`] a UDP reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use super::{Node, addresses_of, elements, floating_ports_set, list, set};
+use super::{Node, addresses_of, elements, floating_ports_set, set};
 use crate::address::{HOST_END_PREFIX, Mac, host_end_name};
-use crate::firewall::FirewallRules;
+use crate::firewall::{FILTERED_MARK, FirewallRules, REQUEST_MARK, UNADMITTED_MARK};
 use crate::flows::Transport;
+use crate::node::MISS_PORT;
+use crate::vxlan::TUNNEL;
 
 /// Matches any fragment of an IP datagram.
 const IS_FRAGMENT: &str = "ip frag-off & 0x3fff != 0";
@@ -16,9 +19,6 @@ const IS_FRAGMENT: &str = "ip frag-off & 0x3fff != 0";
 const IS_LATER_FRAGMENT: &str = "ip frag-off & 0x1fff != 0";
 /// Matches a fragment other than the last.
 const HAS_MORE_FRAGMENTS: &str = "ip frag-off & 0x2000 != 0";
-
-/// The lowest port that Linux assigns to a client's socket by default.
-const EPHEMERAL_PORT_MIN: u16 = 32_768;
 
 /// Renders the table with the rules against spoofing and for ingress policies.
 pub(super) fn table(node: &Node<'_>, rules: &FirewallRules) -> String {
@@ -32,6 +32,7 @@ pub(super) fn table(node: &Node<'_>, rules: &FirewallRules) -> String {
         anti_spoofing_chain(),
         ingress_chains(node_mac),
         buffered_frames_chain(node_mac),
+        udp_chains(),
         "}\n".to_owned(),
     ]
     .concat()
@@ -73,8 +74,9 @@ fn closed_sets(rules: &FirewallRules) -> String {
     [set("closed", "ipv4_addr", addresses), set("closed_links", "ifname", links)].concat()
 }
 
-/// Renders a chain for each distinct set of admitted clients, and the map from closed tasks to
-/// their chains. So the tasks of an isolated namespace share one list of its addresses.
+/// Renders each distinct set of admitted clients, with chains that accept packets from and to them,
+/// and the maps from closed tasks to those chains. So the tasks of an isolated namespace share one
+/// list of its addresses.
 fn admitted(clients_by_task: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>) -> String {
     let mut tasks_by_clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (task, clients) in clients_by_task.iter().filter(|(_, clients)| !clients.is_empty()) {
@@ -82,14 +84,20 @@ fn admitted(clients_by_task: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>) -> String 
     }
 
     let mut chains = String::new();
-    let mut jumps = Vec::new();
+    let mut admissions = Vec::new();
+    let mut answers = Vec::new();
     for (number, (clients, tasks)) in tasks_by_clients.into_iter().enumerate() {
-        chains +=
-            &format!("    chain admit_{number} {{ ip saddr {{ {} }} accept; }}\n", list(clients));
-        jumps.extend(tasks.into_iter().map(|task| format!("{task} : jump admit_{number}")));
+        chains += &set(&format!("clients_{number}"), "ipv4_addr", clients);
+        chains += &format!("    chain admit_{number} {{ ip saddr @clients_{number} accept; }}\n");
+        chains += &format!("    chain answer_{number} {{ ip daddr @clients_{number} accept; }}\n");
+        admissions.extend(tasks.iter().map(|task| format!("{task} : jump admit_{number}")));
+        answers.extend(tasks.iter().map(|task| format!("{task} : jump answer_{number}")));
     }
 
-    format!("{chains}    map admitted {{ type ipv4_addr : verdict;{} }}\n", elements(jumps))
+    let maps = [("admitted", admissions), ("answered", answers)].map(|(name, jumps)| {
+        format!("    map {name} {{ type ipv4_addr : verdict;{} }}\n", elements(jumps))
+    });
+    chains + &maps.concat()
 }
 
 /// Renders the chain that lets an instance send only IPv4 and ARP, from its own MAC and IP address.
@@ -114,8 +122,8 @@ fn anti_spoofing_chain() -> String {
 /// each task to a chain that accepts its admitted clients, so the rules after it see only other
 /// senders. `@floating_ports` has the ports of floating IPs, to which anybody may connect.
 ///
-/// Not every kernel can reject in a bridge table. So a denied packet is readdressed to `node_mac`,
-/// which passes it up to the node, and the node rejects it.
+/// Not every kernel can reject in a bridge table. So a denied TCP connection is readdressed to
+/// `node_mac`, which passes it up to the node, and the node rejects it.
 fn ingress_chains(node_mac: Mac) -> String {
     let deny = format!("ether daddr set {node_mac} meta pkttype set host accept");
     format!(
@@ -128,16 +136,19 @@ fn ingress_chains(node_mac: Mac) -> String {
         meta l4proto tcp {IS_FRAGMENT} drop
         {IS_LATER_FRAGMENT} accept
         ip daddr . meta l4proto . th dport @floating_ports accept
-        # Deny what opens a connection. Replies to the task's own UDP requests go to high ports.
+        # Deny what opens a connection.
         tcp flags & (syn | ack) == syn {deny}
-        udp dport < {EPHEMERAL_PORT_MIN} {deny}
+        meta l4proto udp meta mark set {UNADMITTED_MARK:#x}
         meta l4proto != {{ tcp, udp, icmp }} drop
     }}
 
-    # Broadcast and multicast would bypass the address checks above.
-    chain flooded {{
+    chain bridged {{
         type filter hook forward priority 0; policy accept;
+        # Broadcast and multicast would bypass the address checks above, also in a unicast frame.
         oifname @closed_links ether type ip meta pkttype {{ broadcast, multicast }} drop
+        oifname @closed_links ip daddr != @closed drop
+        oifname "{HOST_END_PREFIX}*" meta mark != {UNADMITTED_MARK:#x} \
+            meta mark set {FILTERED_MARK:#x}
     }}
 "#
     )
@@ -158,7 +169,31 @@ fn buffered_frames_chain(node_mac: Mac) -> String {
         {IS_LATER_FRAGMENT} accept
         ip daddr . meta l4proto . th dport @floating_ports accept
         tcp flags & (syn | ack) == syn drop
-        udp dport < {EPHEMERAL_PORT_MIN} drop
+        meta l4proto udp meta mark set {UNADMITTED_MARK:#x}
+    }}
+"#
+    )
+}
+
+/// Renders the chains that run before and after those of [`super::udp`].
+fn udp_chains() -> String {
+    format!(
+        r#"
+    # What a task sends to its admitted clients needs no record.
+    chain requesting {{
+        type filter hook postrouting priority -10; policy accept;
+        meta l4proto != udp accept
+        ip saddr != @closed accept
+        meta mark {UNADMITTED_MARK:#x} accept
+        {IS_LATER_FRAGMENT} accept
+        ip saddr vmap @answered
+        ether type ip meta mark set {REQUEST_MARK:#x}
+    }}
+
+    # While a task migrates here or away, the node that has it knows its requests, and decides.
+    chain unrequested {{
+        type filter hook postrouting priority 10; policy accept;
+        meta mark {UNADMITTED_MARK:#x} oifname != {{ "{TUNNEL}", "{MISS_PORT}" }} drop
     }}
 "#
     )
