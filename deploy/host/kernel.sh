@@ -46,6 +46,7 @@ has_btf() { [[ -e /sys/kernel/btf/vmlinux ]]; }
 has_veth() { in_namespaces 'ip link add probe0 type veth peer name probe1'; }
 has_bridge() { in_namespaces 'ip link add probe0 type bridge'; }
 has_vxlan() { in_namespaces 'ip link add probe0 type vxlan id 1 dstport 4789 nolearning'; }
+has_tc_bpf() { in_namespaces 'tc qdisc add dev lo clsact && tc filter add dev lo egress bpf bytecode "1,6 0 0 0"'; }
 has_seccomp() { [[ -e /proc/sys/kernel/seccomp/actions_avail ]]; }
 has_userfaultfd() { kernel_probe userfaultfd-wp-async; }
 has_pagemap_scan() { kernel_probe pagemap-scan; }
@@ -71,6 +72,7 @@ btf|tasks cannot migrate: the kernel needs CONFIG_DEBUG_INFO_BTF
 veth|containers get no network
 bridge|containers get no network
 vxlan|containers on different nodes cannot reach each other
+tc_bpf|tasks with allowFrom cannot start (modules sch_ingress and cls_bpf)
 seccomp|containers run without a system call filter'
 readonly optional_features='
 time_namespaces|the monotonic clock jumps when a process is migrated

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-const OBJECTS: [&str; 4] = ["devices", "kernel", "peers", "services"];
+const OBJECTS: [&str; 5] = ["devices", "fail_closed", "kernel", "peers", "services"];
 
 fn main() -> ExitCode {
     println!("cargo::rerun-if-env-changed=CLANG");

@@ -51,7 +51,9 @@ pub use address::Mac;
 pub use arp::AnnounceError;
 pub use container::AbortConnectionsError;
 pub use encryption::{EncryptionError, ensure_encryption};
-pub use firewall::{FILTERED_MARK, FirewallError, FirewallRules, FloatingIpRules, check_firewall_support};
+pub use firewall::{
+    FILTERED_MARK, FirewallError, FirewallRules, FloatingIpRules, check_firewall_support,
+};
 pub use floating::machine_addresses;
 pub use flows::{Flow, FlowError, PublishedPort, Transport};
 pub use miss::connected_peers;

@@ -8,6 +8,7 @@
 
 pub mod btf;
 pub mod devices;
+pub mod fail_closed;
 pub mod kernel;
 mod object;
 pub mod peers;

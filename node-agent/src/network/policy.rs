@@ -9,6 +9,7 @@
 //! ```
 
 mod connections;
+mod fail_closed;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,6 +126,8 @@ impl PolicyEnforcer {
             self.wait_for_catalog(&id.task).await;
         }
 
+        fail_closed::protect(task, &self.catalog.current()).await?;
+
         let mut status = self.firewall.subscribe();
         let name = id.to_string();
         let is_decided =
@@ -183,6 +186,8 @@ impl PolicyEnforcer {
             catalog_changes.clone(),
         ));
 
+        tokio::spawn(self.clone().protect_closed_tasks(machine.clone(), node.clone()));
+
         let mut services = open_services(&machine, &self.catalog);
         let mut applied = AppliedState::default();
         let mut host_checks = tokio::time::interval(HOST_CHECK_INTERVAL);
@@ -216,6 +221,12 @@ impl PolicyEnforcer {
                 _ = host_checks.tick() => repair_host(&machine, &mut applied).await?,
             }
         }
+    }
+
+    async fn protect_closed_tasks(self, machine: Machine, node: NodeHandle) -> Result<()> {
+        // The rules that an earlier release has left mark no packet, so wait for the first reload.
+        self.firewall.subscribe().wait_for(|status| *status != FirewallStatus::default()).await?;
+        fail_closed::protect_all(machine, node, self.catalog.watch()).await
     }
 
     /// Computes the firewall rules, and installs them if they have changed. A change that only

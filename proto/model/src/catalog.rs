@@ -17,6 +17,9 @@ pub struct Catalog {
     pub nodes: BTreeMap<Ipv4Addr, CatalogNode>,
     /// Index of the last Raft log entry that the service catalog reflects.
     pub index: u64,
+    /// The cluster version, or zero while that is the first.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub cluster_version: u32,
 }
 
 /// What other nodes need to send traffic to a node: its overlay IP, WireGuard key and MTU.
@@ -82,6 +85,9 @@ pub struct CatalogChange {
     pub services: BTreeMap<WorkloadName, Option<Service>>,
     /// The addresses of all nodes, by underlay IP. Set only if a node was added or has changed.
     pub nodes: Option<BTreeMap<Ipv4Addr, CatalogNode>>,
+    /// The cluster version, or zero while that is the first.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub cluster_version: u32,
 }
 
 /// A part of a change ends after this many services, tasks and ports. Each takes at most 220 bytes,
@@ -107,6 +113,7 @@ impl CatalogChange {
             has_more: !self.services.is_empty(),
             services,
             nodes: self.nodes.take(),
+            cluster_version: self.cluster_version,
         }
     }
 
@@ -130,6 +137,7 @@ impl Catalog {
     /// Applies an update to the service catalog that reflects the Raft log up to `index`.
     pub fn apply(&mut self, change: CatalogChange, index: u64) {
         self.index = index;
+        self.cluster_version = change.cluster_version;
         if change.is_full {
             self.services.clear();
         }

@@ -11,7 +11,7 @@ use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::task::ContainerStatus;
 use dray_model::{DesiredState, Task, TaskPhase, TaskStatus};
-use dray_scheduler_core::{Change, State};
+use dray_scheduler_core::{Change, ClusterVersion, State};
 
 use crate::raft::ring::ChangeRing;
 
@@ -39,6 +39,8 @@ pub(super) struct Catalog {
     changed: BTreeMap<CatalogVersion, WorkloadName>,
     /// All nodes by underlay IP, and the service catalog version of the last change to them.
     nodes: (CatalogVersion, BTreeMap<Ipv4Addr, CatalogNode>),
+    /// Zero while the cluster version is the first.
+    cluster_version: u32,
 }
 
 /// The parts of the catalog that must be compared with the cluster state again.
@@ -81,6 +83,13 @@ impl Catalog {
 
         if outdated.nodes_changed {
             self.put_nodes(catalog_nodes(state));
+        }
+
+        let cluster_version = state.cluster_version();
+        if cluster_version >= ClusterVersion::V2 && cluster_version.number() != self.cluster_version
+        {
+            self.cluster_version = cluster_version.number();
+            self.version += 1;
         }
 
         self.version != old_version
@@ -207,7 +216,7 @@ impl Catalog {
         let first_unknown = known.map_or(0, |known| known + 1);
 
         let mut change =
-            CatalogChange { is_full, has_more: false, services: Default::default(), nodes: None };
+            CatalogChange { is_full, cluster_version: self.cluster_version, ..Default::default() };
         for (_, name) in self.changed.range(first_unknown..) {
             let Some((_, service)) = self.services.get(name) else { continue };
             // A full catalog needs no tombstones.

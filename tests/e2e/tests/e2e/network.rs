@@ -308,7 +308,8 @@ fn a_policy_restricts_ingress_and_egress() -> Result<()> {
 
         let result = check_network_policy(cluster).and_then(|()| {
             cluster.migrate_and_wait("db-0", &cluster.task("other-0")?.node)?;
-            check_network_policy(cluster).context("after migration")
+            check_network_policy(cluster).context("after migration")?;
+            check_policy_without_rules(cluster)
         });
         server.kill()?;
         server.wait()?;
@@ -336,6 +337,25 @@ fn check_network_policy(cluster: &Cluster) -> Result<()> {
     );
 
     Ok(())
+}
+
+/// The agent is killed, so that it can't load the rules again.
+fn check_policy_without_rules(cluster: &Cluster) -> Result<()> {
+    let db = cluster.task("db-0")?;
+    let other_node = cluster.other_node(&db.node)?;
+    let get = format!("timeout 2 busybox wget -qO- http://{}/ || echo nobody", db.ip);
+
+    // The other node learns where the task is while that is still possible.
+    cluster.sh(&other_node, &get)?;
+    cluster.kill(&db.node)?;
+    cluster.sh(&db.node, "nft flush ruleset")?;
+    let from_other_node = cluster.sh(&other_node, &get)?;
+    let from_own_node = cluster.sh(&db.node, &get)?;
+    cluster.ctl(&["local", "start", &db.node])?;
+
+    ensure!(from_other_node.trim() == "nobody", "db is open without the firewall's rules");
+    ensure!(from_own_node.trim() == "db-0", "health checks fail without the firewall's rules");
+    wait::until_ok("the policy to be restored", WAIT_TIMEOUT, || check_network_policy(cluster))
 }
 
 #[test]
