@@ -6,19 +6,20 @@
 //!
 //! ```text
 //! container --query--> answer: shop, shop-0, db.blog, tasks.shop, _http._tcp.shop,
-//!                         |    17.0.88.10.in-addr.arpa
+//!                         |    db.blog.dray.internal, 17.0.88.10.in-addr.arpa
 //!                         '--any other name--> forward: the servers in the node's /etc/resolv.conf
 //! ```
 
 mod answer;
 mod forward;
+mod view;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use answer::{Answer, ClusterRanges, answer, answer_alias};
 use anyhow::{Context as _, Result, anyhow};
-use dray_model::namespace;
+use dray_host::clock::unix_ms;
 use dray_model::spec::Egress;
 use forward::Forwarder;
 use hickory_proto::op::{Metadata, ResponseCode};
@@ -28,6 +29,8 @@ use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::time::timeout;
+use view::View;
 
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
@@ -43,6 +46,9 @@ const TCP_RESPONSE_BUFFER: usize = 32;
 /// Delay before retrying to bind the DNS port, for example because another process uses it. That
 /// needs an operator, so more frequent attempts would gain little.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long a query waits for the node's first catalog. Below the four seconds after which a client
+/// asks again.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Serves DNS for the lifetime of the agent.
 pub(crate) async fn run_server(machine: Machine, node: NodeHandle, catalog: Catalog) -> Result<()> {
@@ -113,24 +119,35 @@ impl DnsHandler {
         let assignment = self.node.assignment();
         let catalog = self.catalog.current();
         // A task that has just migrated here may ask before its node has seen the commit.
-        let Some(task) = assignment.owned_and_incoming().find(|task| task.ip == client) else {
-            return answer(&catalog, &self.ranges, namespace::DEFAULT, name, kind);
-        };
+        let task = assignment.owned_and_incoming().find(|task| task.ip == client);
+        let client = task.map(|task| (&task.task.workload, &task.network));
+        let view = View { catalog: &catalog, client, now_ms: unix_ms() };
+        let Some(task) = task else { return answer(view, &self.ranges, name, kind) };
 
-        let own = task.task.namespace();
         if let Some(target) = task.network.host_aliases.get(name.trim_end_matches('.')) {
-            return answer_alias(&catalog, (task.ip, own), target, kind);
+            return answer_alias(view, task.ip, target, kind);
         }
 
-        match answer(&catalog, &self.ranges, own, name, kind) {
+        match answer(view, &self.ranges, name, kind) {
             // Don't forward: a queried name could be used to exfiltrate data.
             Answer::Forward if task.network.egress == Egress::None => Answer::NxDomain,
             answer => answer,
         }
     }
 
+    /// Returns whether the node has a catalog. After a reboot it has none, and would take the names
+    /// of all workloads for public ones.
+    async fn wait_for_catalog(&self) -> bool {
+        let mut catalog = self.catalog.watch();
+        timeout(CATALOG_TIMEOUT, catalog.wait_for(|catalog| catalog.index > 0)).await.is_ok()
+    }
+
     async fn look_up(&self, request: &Request) -> (ResponseCode, Vec<Record>) {
         let Ok(asked) = request.request_info() else { return (ResponseCode::FormErr, Vec::new()) };
+        if !self.wait_for_catalog().await {
+            return (ResponseCode::ServFail, Vec::new());
+        }
+
         let name = asked.query.name();
         let kind = asked.query.query_type();
         match self.resolve(request.src().ip(), &name.to_ascii(), kind) {

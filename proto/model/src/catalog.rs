@@ -1,12 +1,17 @@
 //! The service catalog that every node has: the names, ready tasks and ports of all workloads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::WorkloadName;
+use crate::peer::Peer;
 use crate::spec::{Port, SessionAffinity};
+
+/// The DNS domain below which every name is the cluster's, as in `db.shop.dray.internal`. ICANN has
+/// reserved `internal` for private use.
+pub const CLUSTER_DOMAIN: &str = "dray.internal";
 
 /// The service catalog: the addresses, ports and readiness of all workloads' tasks, and the
 /// addresses of all nodes.
@@ -45,6 +50,14 @@ pub struct Service {
     pub ports: Vec<Port>,
     /// How a client's connections are distributed over the tasks.
     pub session_affinity: SessionAffinity,
+    /// Set if the workload's namespace is named like a public top-level domain, which must stay
+    /// visible to others. Holds the workload's `allowFrom`: those tasks see the namespace's names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_clients: Option<BTreeSet<Peer>>,
+    /// Set if the workload is deleted. Until this time, in Unix milliseconds, its names aren't
+    /// looked up outside the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserved_until_ms: Option<u64>,
 }
 
 /// One task behind a service.
@@ -70,6 +83,12 @@ impl Service {
     pub fn ready(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.tasks.values().filter(|task| task.ready).map(|task| task.ip)
     }
+
+    /// What the service adds to [`PART_ITEMS`] besides itself.
+    fn items(&self) -> usize {
+        let clients = self.dns_clients.as_ref().map_or(0, |clients| 1 + clients.len());
+        self.tasks.len() + self.ports.len() + clients
+    }
 }
 
 /// An update to a node's copy of the service catalog.
@@ -90,8 +109,9 @@ pub struct CatalogChange {
     pub cluster_version: u32,
 }
 
-/// A part of a change ends after this many services, tasks and ports. Each takes at most 220 bytes,
-/// so a part fits into gRPC's default 4 MiB, also with the largest service at its end.
+/// A part of a change ends after this many services, tasks, ports and DNS clients. Each takes at
+/// most 250 bytes, so a part fits into gRPC's default 4 MiB, also with the largest service at its
+/// end.
 const PART_ITEMS: usize = 4096;
 
 impl CatalogChange {
@@ -103,8 +123,7 @@ impl CatalogChange {
         while items < PART_ITEMS
             && let Some((name, service)) = self.services.pop_first()
         {
-            items +=
-                1 + service.as_ref().map_or(0, |service| service.tasks.len() + service.ports.len());
+            items += 1 + service.as_ref().map_or(0, Service::items);
             services.insert(name, service);
         }
 

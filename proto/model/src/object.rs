@@ -183,11 +183,21 @@ pub struct StoredObject {
     /// What the kind's controller has recorded. Not part of the etag.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub status: BTreeMap<String, StatusEntry>,
+    /// Whether a namespace's DNS names give way to a public top-level domain of the same name. Set
+    /// when the namespace is created, from cluster version 2 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub yields_to_public_domain: bool,
 }
 
 impl StoredObject {
     pub fn new(definition: ObjectDefinition, created_ms: u64) -> StoredObject {
-        StoredObject { definition, created_ms, deleting: false, status: BTreeMap::new() }
+        StoredObject {
+            definition,
+            created_ms,
+            deleting: false,
+            status: BTreeMap::new(),
+            yields_to_public_domain: false,
+        }
     }
 }
 

@@ -11,6 +11,7 @@
 mod addresses;
 mod claims;
 mod comparable;
+mod deleted_workloads;
 mod devices;
 mod epochs;
 mod etags;
@@ -39,6 +40,7 @@ use std::sync::Arc;
 pub use addresses::AddressPool;
 use claims::ClaimIndex;
 pub(crate) use claims::{Claim, tls_settings};
+pub use deleted_workloads::DeletedWorkload;
 use dray_model::address::ClusterCidr;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
@@ -112,6 +114,8 @@ pub struct StateTables {
     pub(crate) maintenance: Option<Arc<Maintenance>>,
     pub(crate) volumes: Volumes,
     pub(crate) service_addresses: AddressPool,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) deleted_workloads: OrdMap<WorkloadName, DeletedWorkload>,
     /// The floating IPs that tasks gave up most recently, oldest first. DNS may still point at
     /// them.
     pub(crate) released_floating_ips: Arc<Vec<(Ipv4Addr, TaskId)>>,
@@ -173,6 +177,7 @@ impl State {
             maintenance: None,
             volumes: Volumes::default(),
             service_addresses: AddressPool::new(cidr.services()),
+            deleted_workloads: OrdMap::new(),
             released_floating_ips: Arc::default(),
             secrets: OrdMap::new(),
             objects: objects::initial(),

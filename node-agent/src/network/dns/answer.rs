@@ -3,14 +3,16 @@
 use std::fmt::Display;
 use std::net::Ipv4Addr;
 
-use dray_model::catalog::{Catalog, Service};
+use dray_model::catalog::{CLUSTER_DOMAIN, Service};
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::ingress;
-use dray_model::namespace::{absolute, qualify};
+use dray_model::namespace::{self, absolute, explicit, qualify};
 use dray_model::spec::Protocol;
 use hickory_proto::rr::rdata::{A, PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
 use ipnet::Ipv4Net;
+
+use super::view::View;
 
 /// TTL of cluster DNS records in seconds. A cached list of ready tasks would outlive their
 /// deregistration, and the server is on the client's own node.
@@ -41,57 +43,53 @@ pub(super) enum Answer {
     Forward,
 }
 
+/// What a name asks of a workload.
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    /// `shop`
+    Workload,
+    /// `shop-0`
+    Task(u32),
+    /// `tasks.shop`
+    ReadyTasks,
+    /// `_http._tcp.shop`
+    Port { name: &'a str, protocol: &'a str },
+}
+
+/// A present or lately deleted workload, and what a name asks of it.
+struct Match<'a> {
+    workload: &'a WorkloadName,
+    service: &'a Service,
+    subject: Subject<'a>,
+}
+
 /// Resolves a DNS query against the catalog of workloads and their tasks. `name` is fully
-/// qualified, with a trailing dot. A workload or task without a namespace is in `client_namespace`.
+/// qualified, with a trailing dot. A workload or task without a namespace is in the client's, or
+/// below the cluster's domain in the default one.
 pub(super) fn answer(
-    catalog: &Catalog,
+    view: View<'_>,
     ranges: &ClusterRanges,
-    client_namespace: &str,
     name: &str,
     kind: RecordType,
 ) -> Answer {
-    let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
-    // `None` if the name isn't one of the cluster's.
-    let cluster_answer = match labels.as_slice() {
-        // RFC 6761: `localhost` names always resolve to the loopback address.
-        [.., "localhost"] => Some(records(vec![Ipv4Addr::LOCALHOST], kind)),
-        // An SRV name, such as `_http._tcp.shop`.
-        [port, protocol @ ("_tcp" | "_udp"), workload @ ..] => {
-            service(catalog, &qualify(&workload.join("."), client_namespace))
-                .map(|found| srv_records(found, client_namespace, port, protocol, kind))
-        }
-        [d, c, b, a, "in-addr", "arpa"] => {
-            let address = format!("{a}.{b}.{c}.{d}").parse().ok();
-            address.map(|address| reverse_lookup(catalog, ranges, client_namespace, address, kind))
-        }
-        host => {
-            let addresses = host_addresses(catalog, client_namespace, host);
-            addresses.map(|addresses| records(addresses, kind))
-        }
-    };
-
-    cluster_answer.unwrap_or(Answer::Forward)
-}
-
-/// Resolves the `labels` of a host name. `tasks.shop` lists the ready tasks of the workload `shop`,
-/// if that exists. Any other name is a workload or a task.
-fn host_addresses(
-    catalog: &Catalog,
-    client_namespace: &str,
-    labels: &[&str],
-) -> Option<Vec<Ipv4Addr>> {
-    let qualified = |labels: &[&str]| qualify(&labels.join("."), client_namespace);
-
-    if let ["tasks", workload @ ..] = labels
-        && let Some((_, service)) = service(catalog, &qualified(workload))
-    {
-        let ready: Vec<Ipv4Addr> = service.ready().collect();
-        if ready.is_empty() && client_namespace == ingress::NAMESPACE {
-            return Some(vec![NO_READY_TASK]);
-        }
-        return Some(ready);
+    let name = name.trim_end_matches('.');
+    if let Some(full_name) = strip_cluster_domain(name) {
+        let found = find(view, full_name, namespace::DEFAULT);
+        return found.map_or(Answer::NxDomain, |found| answer_match(view, &found, kind));
     }
-    find(catalog, &qualified(labels))
+
+    match name.split('.').collect::<Vec<_>>().as_slice() {
+        // RFC 6761: `localhost` names always resolve to the loopback address.
+        [.., "localhost"] => records(vec![Ipv4Addr::LOCALHOST], kind),
+        [d, c, b, a, "in-addr", "arpa"] => match format!("{a}.{b}.{c}.{d}").parse() {
+            Ok(address) => reverse_lookup(view, ranges, address, kind),
+            Err(_) => Answer::Forward,
+        },
+        _ => match find(view, name, view.namespace()) {
+            Some(found) if is_meant(view, &found) => answer_match(view, &found, kind),
+            Some(_) | None => Answer::Forward,
+        },
+    }
 }
 
 /// Resolves a name in the querying task's `hostAliases`. `target` is what the alias points to: an
@@ -101,38 +99,96 @@ fn host_addresses(
 /// resolves to the task itself. The result never depends on readiness, because applications cache
 /// an address for as long as they run.
 pub(super) fn answer_alias(
-    catalog: &Catalog,
-    (client, own): (Ipv4Addr, &str),
+    view: View<'_>,
+    client: Ipv4Addr,
     target: &str,
     kind: RecordType,
 ) -> Answer {
-    let full = qualify(target, own);
-    let addresses = match (target.parse(), service(catalog, &full)) {
-        (Ok(address), _) => Some(vec![address]),
-        (_, Some((_, service))) if service.tasks.values().any(|task| task.ip == client) => {
-            Some(vec![client])
-        }
-        _ => find(catalog, &full),
-    };
-    addresses.map_or(Answer::NxDomain, |addresses| records(addresses, kind))
-}
-
-fn service<'a>(catalog: &'a Catalog, name: &str) -> Option<(&'a WorkloadName, &'a Service)> {
-    catalog.services.get_key_value(&name.parse::<WorkloadName>().ok()?)
-}
-
-/// Resolves a workload name or task name to its IP addresses.
-fn find(catalog: &Catalog, host: &str) -> Option<Vec<Ipv4Addr>> {
-    if let Some((_, service)) = service(catalog, host) {
-        // A job has no service IP, so use the IPs of its ready tasks.
-        return Some(
-            service.address.map_or_else(|| service.ready().collect(), |address| vec![address]),
-        );
+    if let Ok(address) = target.parse() {
+        return records(vec![address], kind);
     }
 
-    let task: TaskId = host.parse().ok()?;
-    let member = catalog.services.get(&task.workload)?.tasks.get(&task.slot)?;
-    Some(vec![member.ip])
+    match find_host(view, &qualify(target, view.namespace())) {
+        Some(Match { service, subject: Subject::Workload, .. })
+            if service.tasks.values().any(|task| task.ip == client) =>
+        {
+            records(vec![client], kind)
+        }
+        Some(found) => answer_match(view, &found, kind),
+        None => Answer::NxDomain,
+    }
+}
+
+/// Returns what precedes the cluster's domain, if the name is below that.
+fn strip_cluster_domain(name: &str) -> Option<&str> {
+    name.strip_suffix(CLUSTER_DOMAIN)?.strip_suffix('.')
+}
+
+/// Finds the workload that a name is about. A name without a namespace is in `namespace`.
+fn find<'a>(view: View<'a>, name: &'a str, namespace: &str) -> Option<Match<'a>> {
+    let of_workload = |workload: &str, subject| {
+        let (workload, service) = view.service(&qualify(workload, namespace))?;
+        Some(Match { workload, service, subject })
+    };
+
+    if let Some((port, rest)) = name.split_once('.')
+        && let Some((protocol @ ("_tcp" | "_udp"), workload)) = rest.split_once('.')
+    {
+        return of_workload(workload, Subject::Port { name: port, protocol });
+    }
+
+    let ready_tasks =
+        name.strip_prefix("tasks.").and_then(|workload| of_workload(workload, Subject::ReadyTasks));
+    prefer_present(ready_tasks, find_host(view, &qualify(name, namespace)))
+}
+
+/// Finds a workload, or else the workload of a task, by its full name.
+fn find_host<'a>(view: View<'a>, name: &str) -> Option<Match<'a>> {
+    let as_workload = view.service(name).map(|(workload, service)| Match {
+        workload,
+        service,
+        subject: Subject::Workload,
+    });
+    let as_task = name.parse().ok().and_then(|task: TaskId| {
+        let (workload, service) = view.service(task.workload.as_str())?;
+        Some(Match { workload, service, subject: Subject::Task(task.slot) })
+    });
+    prefer_present(as_workload, as_task)
+}
+
+/// Chooses between two readings of a name. A deleted workload hides no present one.
+fn prefer_present<'a>(first: Option<Match<'a>>, second: Option<Match<'a>>) -> Option<Match<'a>> {
+    first.into_iter().chain(second).min_by_key(|found| found.service.reserved_until_ms.is_some())
+}
+
+/// Whether the client means the workload, and not a public host of the same name. The ingress looks
+/// up the ready tasks of every workload that has a route.
+fn is_meant(view: View<'_>, found: &Match<'_>) -> bool {
+    let is_for_ingress =
+        view.namespace() == ingress::NAMESPACE && matches!(found.subject, Subject::ReadyTasks);
+    is_for_ingress || view.sees(found.workload, found.service)
+}
+
+fn answer_match(view: View<'_>, found: &Match<'_>, kind: RecordType) -> Answer {
+    let service = found.service;
+    if service.reserved_until_ms.is_some() {
+        return Answer::NxDomain;
+    }
+
+    let ready: Vec<Ipv4Addr> = service.ready().collect();
+    match found.subject {
+        // A job has no service IP, so use the IPs of its ready tasks.
+        Subject::Workload => records(service.address.map_or(ready, |address| vec![address]), kind),
+        Subject::Task(slot) => match service.tasks.get(&slot) {
+            Some(task) => records(vec![task.ip], kind),
+            None => Answer::NxDomain,
+        },
+        Subject::ReadyTasks if ready.is_empty() && view.namespace() == ingress::NAMESPACE => {
+            records(vec![NO_READY_TASK], kind)
+        }
+        Subject::ReadyTasks => records(ready, kind),
+        Subject::Port { name, protocol } => srv_records(view, found, name, protocol, kind),
+    }
 }
 
 fn records(addresses: Vec<Ipv4Addr>, kind: RecordType) -> Answer {
@@ -148,8 +204,8 @@ fn of_type(records: impl IntoIterator<Item = RData>, kind: RecordType) -> Answer
 
 /// SRV records for a workload's named port, one per ready task.
 fn srv_records(
-    (workload, service): (&WorkloadName, &Service),
-    own: &str,
+    view: View<'_>,
+    &Match { workload, service, .. }: &Match<'_>,
     name: &str,
     protocol: &str,
     kind: RecordType,
@@ -161,8 +217,8 @@ fn srv_records(
     let Some(port) = port else { return Answer::NxDomain };
 
     let ready = service.tasks.iter().filter(|(_, task)| task.ready);
-    let targets =
-        ready.filter_map(|(slot, _)| Name::from_ascii(spelled(task(workload, *slot), own)).ok());
+    let is_seen = view.sees(workload, service);
+    let targets = ready.filter_map(|(slot, _)| spelled(view, task(workload, *slot), is_seen));
     of_type(targets.map(|target| RData::SRV(SRV::new(0, 1, port.port, target))), kind)
 }
 
@@ -170,18 +226,22 @@ fn task(workload: &WorkloadName, slot: u32) -> TaskId {
     TaskId { workload: workload.clone(), slot }
 }
 
-/// Spells a full name for a client in the namespace `own`, which would take `db` for its own
-/// workload.
-fn spelled(name: impl Display, own: &str) -> String {
-    absolute(&name.to_string(), own) + "."
+/// Spells a full name for a client, which would take `db` for a workload of its own namespace, and
+/// a name that it doesn't see for a public one.
+fn spelled(view: View<'_>, name: impl Display, is_seen: bool) -> Option<Name> {
+    let text = if is_seen {
+        format!("{}.", absolute(&name.to_string(), view.namespace()))
+    } else {
+        format!("{}.{CLUSTER_DOMAIN}.", explicit(&name))
+    };
+    Name::from_ascii(text).ok()
 }
 
 /// Reverse (PTR) lookup. Cluster addresses are never forwarded, because upstream resolvers don't
 /// know them and may be slow to fail.
 fn reverse_lookup(
-    catalog: &Catalog,
+    view: View<'_>,
     ranges: &ClusterRanges,
-    client_namespace: &str,
     address: Ipv4Addr,
     kind: RecordType,
 ) -> Answer {
@@ -189,21 +249,18 @@ fn reverse_lookup(
         return Answer::Forward;
     }
 
-    let name = name_of(catalog, client_namespace, address);
-    let Some(name) = name.and_then(|name| Name::from_ascii(name).ok()) else {
-        return Answer::NxDomain;
-    };
+    let Some(name) = name_of(view, address) else { return Answer::NxDomain };
     of_type([RData::PTR(PTR(name))], kind)
 }
 
 /// Finds the task or the workload that has an address, and spells its name for the client.
-fn name_of(catalog: &Catalog, client_namespace: &str, address: Ipv4Addr) -> Option<String> {
-    for (workload, service) in &catalog.services {
+fn name_of(view: View<'_>, address: Ipv4Addr) -> Option<Name> {
+    for (workload, service) in &view.catalog.services {
         if let Some((slot, _)) = service.tasks.iter().find(|(_, task)| task.ip == address) {
-            return Some(spelled(task(workload, *slot), client_namespace));
+            return spelled(view, task(workload, *slot), view.sees(workload, service));
         }
         if service.address == Some(address) {
-            return Some(spelled(workload, client_namespace));
+            return spelled(view, workload, view.sees(workload, service));
         }
     }
     None
@@ -211,10 +268,12 @@ fn name_of(catalog: &Catalog, client_namespace: &str, address: Ipv4Addr) -> Opti
 
 #[cfg(test)]
 mod tests {
-    use dray_model::catalog::ServiceTask;
-    use dray_model::spec::Port;
+    use dray_model::catalog::{Catalog, ServiceTask};
+    use dray_model::spec::{NetworkPolicy, Port};
 
     use super::*;
+
+    const NOW_MS: u64 = 1000;
 
     fn catalog() -> Catalog {
         let member = |last, ready| ServiceTask {
@@ -238,7 +297,25 @@ mod tests {
         };
 
         let job = Service { tasks: [(0, member(9, true))].into(), ..Service::default() };
+        let deleted =
+            |until_ms| Service { reserved_until_ms: Some(until_ms), ..Service::default() };
+        let admitting = |peers: &[&str], service| Service {
+            dns_clients: Some(peers.iter().map(|peer| peer.parse().unwrap()).collect()),
+            ..service
+        };
+        let app = Service {
+            address: Some(Ipv4Addr::new(10, 89, 0, 4)),
+            tasks: [(0, member(11, true))].into(),
+            ..shop.clone()
+        };
+
         let services = [
+            ("web.app", admitting(&["namespace/friends"], app)),
+            ("db.app", admitting(&["client.former"], deleted(NOW_MS + 1))),
+            ("old.app", admitting(&["client.expired"], deleted(NOW_MS))),
+            ("db.blog", deleted(NOW_MS + 1)),
+            ("old.blog", deleted(NOW_MS)),
+            ("shop-2", deleted(NOW_MS + 1)),
             ("shop", shop.clone()),
             ("backup", job),
             ("unready", Service { tasks: [(0, member(10, false))].into(), ..Service::default() }),
@@ -257,11 +334,17 @@ mod tests {
 
     /// Resolves a name against the test catalog and formats the result.
     fn query(own: &str, name: &str, kind: RecordType) -> String {
+        query_with(&NetworkPolicy::default(), own, name, kind)
+    }
+
+    fn query_with(policy: &NetworkPolicy, own: &str, name: &str, kind: RecordType) -> String {
+        let workload = qualify("client", own).parse().unwrap();
+        let view = View { catalog: &catalog(), client: Some((&workload, policy)), now_ms: NOW_MS };
         let ranges = ClusterRanges {
             tasks: "10.88.0.0/16".parse().unwrap(),
             services: "10.89.0.0/16".parse().unwrap(),
         };
-        match answer(&catalog(), &ranges, own, name, kind) {
+        match answer(view, &ranges, name, kind) {
             Answer::Records(records) => {
                 records.iter().map(|(_, data)| data.to_string()).collect::<Vec<_>>().join(", ")
             }
@@ -272,17 +355,13 @@ mod tests {
     #[test]
     fn resolves_host_aliases() {
         let mut catalog = catalog();
-        let mut starting = service(&catalog, "shop").unwrap().1.clone();
+        let mut starting = catalog.services[&"shop".parse::<WorkloadName>().unwrap()].clone();
         starting.tasks.retain(|_, task| !task.ready);
         catalog.services.insert("starting".parse().unwrap(), starting);
 
         let ask = |client, meaning| {
-            answer_alias(
-                &catalog,
-                (Ipv4Addr::new(10, 88, 0, client), "default"),
-                meaning,
-                RecordType::A,
-            )
+            let view = View { catalog: &catalog, client: None, now_ms: NOW_MS };
+            answer_alias(view, Ipv4Addr::new(10, 88, 0, client), meaning, RecordType::A)
         };
 
         for (client, meaning, wanted) in [
@@ -309,7 +388,7 @@ mod tests {
             ("shop.", RecordType::AAAA, ""),
             ("shop-0.", RecordType::A, "10.88.0.5"),
             ("shop-1.", RecordType::A, "10.88.0.6"),
-            ("shop-9.", RecordType::A, "Forward"),
+            ("shop-9.", RecordType::A, "NxDomain"),
             ("tasks.shop.", RecordType::A, "10.88.0.5, 10.88.0.7"),
             ("backup.", RecordType::A, "10.88.0.9"),
             ("_http._tcp.shop.", RecordType::SRV, "0 1 8080 shop-0., 0 1 8080 shop-2."),
@@ -323,6 +402,64 @@ mod tests {
             ("shop.localhost.", RecordType::A, "127.0.0.1"),
         ] {
             assert_eq!(query("default", name, kind), wanted, "{name} {kind}");
+        }
+    }
+
+    #[test]
+    fn cluster_names_are_never_forwarded() {
+        for (own, name, wanted) in [
+            ("blog", "shop.blog.dray.internal.", "10.89.0.3"),
+            ("blog", "shop.dray.internal.", "10.89.0.2"),
+            ("blog", "shop-0.default.dray.internal.", "10.88.0.5"),
+            ("default", "tasks.shop.blog.dray.internal.", "10.88.0.8"),
+            ("default", "nothing.blog.dray.internal.", "NxDomain"),
+            ("default", "www.shop.blog.dray.internal.", "NxDomain"),
+            ("default", "xdray.internal.", "Forward"),
+            ("default", "shop-9.blog.", "NxDomain"),
+            ("default", "db.blog.", "NxDomain"),
+            ("default", "db-0.blog.", "NxDomain"),
+            ("default", "tasks.db.blog.", "NxDomain"),
+            ("default", "_http._tcp.db.blog.", "NxDomain"),
+            ("blog", "db.", "NxDomain"),
+            ("default", "old.blog.", "Forward"),
+            ("default", "shop-2.", "10.88.0.7"),
+        ] {
+            assert_eq!(query(own, name, RecordType::A), wanted, "{name} from {own}");
+        }
+    }
+
+    #[test]
+    fn top_level_domain_stays_public_for_unconnected_tasks() {
+        for (own, name, kind, wanted) in [
+            ("default", "web.app.", RecordType::A, "Forward"),
+            ("default", "db.app.", RecordType::A, "Forward"),
+            ("expired", "web.app.", RecordType::A, "Forward"),
+            ("app", "web.app.", RecordType::A, "10.89.0.4"),
+            ("app", "db.app.", RecordType::A, "NxDomain"),
+            ("app", "public.app.", RecordType::A, "Forward"),
+            ("friends", "web.app.", RecordType::A, "10.89.0.4"),
+            ("former", "db.app.", RecordType::A, "NxDomain"),
+            (ingress::NAMESPACE, "tasks.web.app.", RecordType::A, "10.88.0.11"),
+            (ingress::NAMESPACE, "web.app.", RecordType::A, "Forward"),
+            ("default", "web.app.dray.internal.", RecordType::A, "10.89.0.4"),
+            ("default", "11.0.88.10.in-addr.arpa.", RecordType::PTR, "web-0.app.dray.internal."),
+            (
+                "default",
+                "_http._tcp.web.app.dray.internal.",
+                RecordType::SRV,
+                "0 1 8080 web-0.app.dray.internal.",
+            ),
+        ] {
+            assert_eq!(query(own, name, kind), wanted, "{name} from {own}");
+        }
+
+        let host_aliases = [("db".into(), "db.app".into())].into();
+        let allow_from = Some(["db.app".parse().unwrap()].into());
+        for policy in [
+            NetworkPolicy { host_aliases, ..NetworkPolicy::default() },
+            NetworkPolicy { allow_from, ..NetworkPolicy::default() },
+        ] {
+            assert_eq!(query_with(&policy, "default", "web.app.", RecordType::A), "10.89.0.4");
         }
     }
 

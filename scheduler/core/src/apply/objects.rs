@@ -9,6 +9,7 @@ use crate::command::StatusUpdate;
 use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::version::ClusterVersion;
 use crate::{backups, floating_ips};
 
 /// Creates or updates an object. An update keeps the object's status.
@@ -33,7 +34,7 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
     let key = definition.key();
     let definition = definition.clone();
     let (change, object) = match state.objects().get(&key) {
-        None => (WorkloadChange::Created, StoredObject::new(definition, state.clock_ms())),
+        None => (WorkloadChange::Created, new_object(state, definition)),
         Some(old) if old.definition == definition => {
             return Ok(Reply::Object { change: WorkloadChange::Unchanged });
         }
@@ -53,6 +54,12 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
     }
 
     Ok(Reply::Object { change })
+}
+
+fn new_object(state: &State, definition: ObjectDefinition) -> StoredObject {
+    let yields_to_public_domain =
+        definition.spec.as_namespace().is_some() && state.cluster_version() >= ClusterVersion::V2;
+    StoredObject { yields_to_public_domain, ..StoredObject::new(definition, state.clock_ms()) }
 }
 
 /// Refuses to change or delete an object if something depends on what it would lose.

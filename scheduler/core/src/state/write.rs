@@ -287,6 +287,7 @@ impl State {
     }
 
     pub(crate) fn remove_workload(&mut self, name: &WorkloadName) {
+        self.reserve_name(name);
         let removed =
             self.tables.workloads.remove(name).inspect(|old| hosts::remove(&mut self.hosts, old));
         self.claims.update(name, removed.as_deref(), None);

@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 
 use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::peer::Peer;
 use dray_model::task::ContainerStatus;
 use dray_model::{DesiredState, Task, TaskPhase, TaskStatus};
 use dray_scheduler_core::{Change, ClusterVersion, State};
@@ -129,12 +130,26 @@ impl Catalog {
             }
         }
 
+        // The deletion of one workload frees the names of others.
+        if !outdated.workloads.is_empty() {
+            outdated.workloads.extend(self.freed_names(state).cloned());
+        }
+
         outdated
     }
 
     /// Returns the workloads that are in this catalog or in the cluster state.
     fn all_workloads(&self, state: &State) -> BTreeSet<WorkloadName> {
-        self.services.keys().chain(state.workloads().keys()).cloned().collect()
+        let in_state = state.workloads().keys().chain(state.deleted_workloads().keys());
+        self.services.keys().chain(in_state).cloned().collect()
+    }
+
+    /// Returns the deleted workloads whose names this catalog reserves, but the state doesn't.
+    fn freed_names(&self, state: &State) -> impl Iterator<Item = &WorkloadName> {
+        let reserved = self.services.iter().filter(|(_, (_, service))| {
+            service.as_ref().is_some_and(|service| service.reserved_until_ms.is_some())
+        });
+        reserved.map(|(name, _)| name).filter(|name| !state.deleted_workloads().contains_key(*name))
     }
 
     /// Applies one task's change to the service catalog without scanning the workload's other
@@ -235,7 +250,7 @@ impl Catalog {
 
 /// Builds a workload's entry in the service catalog: its service IP, tasks and ports.
 fn build_service(state: &State, name: &WorkloadName) -> Option<Service> {
-    let workload = state.workload(name)?;
+    let Some(workload) = state.workload(name) else { return build_reservation(state, name) };
     let falls_back =
         workload.spec.unready_fallback && !state.tasks_of(name).any(|task| is_ready(state, task));
 
@@ -250,7 +265,29 @@ fn build_service(state: &State, name: &WorkloadName) -> Option<Service> {
         tasks,
         ports: workload.spec.template.ports().cloned().collect(),
         session_affinity: workload.spec.session_affinity,
+        dns_clients: if_public_domain(name, state.dns_clients(workload)),
+        reserved_until_ms: None,
     })
+}
+
+/// Builds the entry of a lately deleted workload, which has only a name.
+fn build_reservation(state: &State, name: &WorkloadName) -> Option<Service> {
+    let deleted = state.deleted_workloads().get(name)?;
+    Some(Service {
+        dns_clients: if_public_domain(name, deleted.dns_clients.clone()),
+        reserved_until_ms: Some(deleted.reserved_until_ms),
+        ..Service::default()
+    })
+}
+
+/// The list of top-level domains differs between releases, so the replicated state can't use it.
+fn if_public_domain(
+    workload: &WorkloadName,
+    clients: Option<BTreeSet<Peer>>,
+) -> Option<BTreeSet<Peer>> {
+    let host = format!("host.{}", workload.namespace());
+    let is_public = psl::suffix(host.as_bytes()).is_some_and(|suffix| suffix.is_known());
+    if is_public { clients } else { None }
 }
 
 fn is_running(task: &Task) -> bool {
@@ -356,6 +393,20 @@ mod tests {
             catalog.changes_since(&mut None).unwrap().services,
             [(name(2), service(2))].into()
         );
+    }
+
+    #[test]
+    fn only_top_level_domains_restrict_their_names() {
+        for (name, is_restricted) in [
+            ("db.shop", true),
+            ("db.dev", true),
+            ("db.uk", true),
+            ("db.staging", false),
+            ("db", false),
+        ] {
+            let clients = if_public_domain(&name.parse().unwrap(), Some(BTreeSet::new()));
+            assert_eq!(clients.is_some(), is_restricted, "{name}");
+        }
     }
 
     #[test]

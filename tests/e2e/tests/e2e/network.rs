@@ -9,12 +9,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, built_binary, with_cluster};
 use dray_e2e::manifest::shell;
+use dray_e2e::outside::CLIENT;
 use dray_e2e::talk::{EchoStats, IMAGE};
 use dray_e2e::{short_or_full, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::THREE_NODES;
+use crate::{THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -286,6 +287,57 @@ fn dns_and_low_ports_work_without_privileges() -> Result<()> {
             "requests failed during agent restarts or migration: {log}"
         );
 
+        Ok(())
+    })
+}
+
+/// The address that the upstream resolver returns for every name.
+const PUBLIC_ADDRESS: &str = "192.0.2.1";
+
+#[test]
+fn cluster_names_and_public_names_stay_apart() -> Result<()> {
+    with_cluster("public-names", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        cluster.ctl(&["cordon", "node-2"])?;
+        for namespace in ["shop", "staging"] {
+            cluster.ctl(&["namespace", "create", namespace])?;
+        }
+        let admitting =
+            shell("db.shop", 0, "true").replace("spec:\n", "spec:\n  allowFrom: [web.default]\n");
+        let [web, stranger] = ["web", "stranger"].map(|name| shell(name, 1, "exec sleep 1000"));
+        cluster.apply(&[admitting, shell("db.staging", 0, "true"), web, stranger].join("---\n"))?;
+
+        let _upstream = cluster.start_script(include_str!("network/upstream.py"), &[CLIENT])?;
+        let use_upstream = format!(
+            "echo nameserver {CLIENT} >/run/upstream && mount --bind /run/upstream /etc/resolv.conf"
+        );
+        cluster.sh("node-1", &use_upstream)?;
+        let result = check_public_names(cluster);
+        cluster.sh("node-1", "umount /etc/resolv.conf && rm /run/upstream")?;
+
+        result
+    })
+}
+
+fn check_public_names(cluster: &Cluster) -> Result<()> {
+    const SERVICE_IP: &str = "10.89.0.";
+
+    wait_for_lookup(cluster, "web-0", "db.shop", SERVICE_IP)?;
+    wait_for_lookup(cluster, "stranger-0", "db.staging", SERVICE_IP)?;
+    wait_for_lookup(cluster, "stranger-0", "db.shop", PUBLIC_ADDRESS)?;
+    wait_for_lookup(cluster, "stranger-0", "db.shop.dray.internal", SERVICE_IP)?;
+    wait_for_lookup(cluster, "stranger-0", "nothing.shop.dray.internal", "NXDOMAIN")?;
+
+    cluster.ctl(&["delete", "db.shop", "db.staging", "--wait"])?;
+    wait_for_lookup(cluster, "web-0", "db.shop", "NXDOMAIN")?;
+    wait_for_lookup(cluster, "stranger-0", "db.staging", "NXDOMAIN")?;
+    wait_for_lookup(cluster, "stranger-0", "db.shop", PUBLIC_ADDRESS)
+}
+
+fn wait_for_lookup(cluster: &Cluster, task: &str, name: &str, expected: &str) -> Result<()> {
+    wait::until_ok(&format!("{name} to be {expected} for {task}"), WAIT_TIMEOUT, || {
+        let answer = shell_in(cluster, task, &format!("nslookup -type=a {name}. 2>&1 || true"))?;
+        ensure!(answer.contains(expected), "{answer}");
         Ok(())
     })
 }

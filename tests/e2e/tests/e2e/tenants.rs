@@ -140,12 +140,12 @@ fn isolation_keeps_others_out(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["namespace", "create", "shop"])?;
     cluster.apply(&web("web.shop", 2, &json!({})).to_string())?;
     cluster.apply(&web("web.team", 1, &json!({})).to_string())?;
-    wait_for_page(cluster, "web-0.team", "web-0.shop", "web.shop")?;
+    wait_for_page(cluster, "web-0.team", "web-0.shop.dray.internal", "web.shop")?;
 
     put_namespace(cluster, "shop", &json!({"isolated": true}))?;
-    wait_for_page(cluster, "web-0.team", "web-0.shop", "unreachable")?;
+    wait_for_page(cluster, "web-0.team", "web-0.shop.dray.internal", "unreachable")?;
     wait_for_page(cluster, "web-1.shop", "web-0.shop", "web.shop")?;
-    wait_for_page(cluster, "web-0.shop", "web.team", "web.team")
+    wait_for_page(cluster, "web-0.shop", "web.team.dray.internal", "web.team")
 }
 
 fn stalled_reader_blocks_nobody(cluster: &Cluster, tenant: &User<'_>) -> Result<()> {
