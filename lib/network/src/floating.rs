@@ -41,9 +41,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct ArpResponder {
     socket: AsyncFd<PacketSocket>,
-    link: u32,
-    mac: Mac,
+    /// The interface as it was when the socket was opened.
+    link: Link,
     address: Ipv4Addr,
+    network: Ipv4Net,
 }
 
 /// A host that has asked for a floating IP's MAC address.
@@ -146,12 +147,21 @@ impl NodeNetwork {
         let socket =
             self.namespace().run(|| PacketSocket::arp(link.index)).map_err(LinkError::from)??;
 
-        Ok(ArpResponder {
-            socket: socket.into_async()?,
-            link: link.index,
-            mac: link.mac.unwrap_or(Mac([0; 6])),
-            address,
-        })
+        Ok(ArpResponder { socket: socket.into_async()?, link, address, network })
+    }
+
+    /// Whether a responder's interface is still the one on its network, with the same MAC address
+    /// and state. If not, the address needs a new responder, and new announcements.
+    ///
+    /// # Errors
+    /// Returns [`LinkError::Request`] if the interface or its addresses can't be looked up.
+    pub async fn is_current(&self, responder: &ArpResponder) -> Result<bool, LinkError> {
+        if self.netlink.find(&responder.link.name).await?.as_ref() != Some(&responder.link) {
+            return Ok(false);
+        }
+
+        let addresses = self.netlink.addresses(&responder.link).await?;
+        Ok(addresses.iter().any(|own| responder.network.contains(&own.addr())))
     }
 }
 
@@ -218,8 +228,9 @@ impl ArpResponder {
         from: Ipv4Addr,
         target: (Mac, Ipv4Addr),
     ) -> Result<(), FloatingIpError> {
-        let message = ArpMessage { operation, sender: (self.mac, from), target };
-        Ok(self.socket.get_ref().send(self.link, &message.to_frame())?)
+        let mac = self.link.mac.unwrap_or(Mac([0; 6]));
+        let message = ArpMessage { operation, sender: (mac, from), target };
+        Ok(self.socket.get_ref().send(self.link.index, &message.to_frame())?)
     }
 
     async fn receive(&self, is_wanted: impl Fn(&ArpMessage) -> bool) -> io::Result<ArpMessage> {

@@ -242,13 +242,13 @@ impl FloatingIps {
     }
 
     /// Answers ARP requests for a floating IP while this node serves its task, and announces the
-    /// address each time that it begins to. Returns only on failure.
+    /// address each time that it begins to, or the interface has changed. Returns only on failure.
     async fn try_respond(&self, id: &InstanceId, ip: FloatingIp) -> Result<()> {
         let network = self.machine.network()?;
         let mut veths = network.watch_veths();
         let mut ticks = interval(CHECK_INTERVAL);
         let mut announcements_sent = 0;
-        let responder = network.arp_responder(ip.address, ip.network).await?;
+        let mut responder = network.arp_responder(ip.address, ip.network).await?;
 
         // The node holds the address from when the task's traffic is unblocked. A migration blocks
         // the traffic on the source, which still keeps the address until the target takes over. A
@@ -265,6 +265,13 @@ impl FloatingIps {
                 }
                 _ = ticks.tick() => None,
             };
+
+            // A bond's failover may change the MAC address, and a network manager may create the
+            // interface again.
+            if requester.is_none() && !network.is_current(&responder).await? {
+                responder = network.arp_responder(ip.address, ip.network).await?;
+                announcements_sent = 0;
+            }
 
             let is_unblocked = network.is_unblocked(&id.to_string()).await? == Some(true);
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
 use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::shell;
 use dray_e2e::outside::CLIENT;
 use dray_e2e::shop::{ADDRESS, pool};
 use dray_e2e::{short_or_full, wait};
@@ -99,6 +100,33 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
         let result = holding.finish()?;
         ensure!(result == format!("{ADDRESS} {ADDRESS} still there?"), "{result}");
         nodes[..2].iter().try_for_each(|node| cluster.set_partitioned(node, false))
+    })
+}
+
+/// The pool's network is new to the running agent, and its interface keeps changing.
+#[test]
+fn address_follows_the_hosts_interface() -> Result<()> {
+    const FLOATING: &str = "10.78.0.150";
+    const ADD_LINK: &str = "ip link add lan link eth0 type macvlan && ip link set lan up && ip \
+                            address add dev lan 10.78.0.11/24";
+
+    with_cluster("changed-link", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        cluster.sh("client", "ip address add 10.78.0.200/24 dev eth0")?;
+        cluster.sh("node-1", ADD_LINK)?;
+        wait::until_ok("the pool", WAIT_TIMEOUT, || cluster.apply(&pool(FLOATING)))?;
+        cluster.apply(&(shell("app", 1, "exec sleep 1000") + "  floatingIP: auto\n"))?;
+
+        let recreate = format!("ip link delete lan && {ADD_LINK}");
+        for change in ["true", "ip link set lan address 02:00:00:00:00:97", &recreate] {
+            cluster.sh("node-1", change)?;
+            wait::until_ok(&format!("an answer after `{change}`"), WAIT_TIMEOUT, || {
+                cluster.sh("client", &format!("busybox ping -c1 -W1 {FLOATING}")).map(drop)
+            })?;
+        }
+
+        cluster.ctl(&["delete", "app", "--wait"])?;
+        cluster.sh("node-1", "ip link delete lan").map(drop)
     })
 }
 
