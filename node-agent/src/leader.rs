@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
-use crate::machine::{Machine, Shares};
+use crate::machine::{HostFacts, Machine, Shares};
 use crate::network::deregistration::Deregistration;
 use crate::node::StateStore;
 use crate::transfer::LiveProgress;
@@ -46,6 +46,8 @@ pub(crate) struct ReportSources {
     pub(crate) failures: watch::Receiver<Option<ProbeFailures>>,
     /// The shared paths. They are part of the node's registration, so a change ends the session.
     pub(crate) shares: watch::Receiver<Shares>,
+    /// The host's facts are part of the registration too.
+    pub(crate) host: watch::Receiver<HostFacts>,
     /// Resource usage history of the tasks. For a task that has migrated to this node, the earlier
     /// history received from the leader is added.
     pub(crate) usage: watch::Sender<UsageHistories>,

@@ -214,6 +214,7 @@ async fn serve(config: Config) -> Result<()> {
         leader::extend_leases(session).map(Ok).boxed_local(),
         images::run_reconciler(agent.images).map(Ok).boxed_local(),
         machine::watch_shares(agent.machine.clone()).map(Ok).boxed_local(),
+        monitoring::host::run(agent.machine.clone(), agent.node.clone()).boxed_local(),
         probes.map(Ok).boxed_local(),
         limit_enforcer.map(Ok).boxed_local(),
         usage_sampler.map(Ok).boxed_local(),
@@ -255,6 +256,7 @@ fn report_sources(
         disk_pressure: agent.volumes.disk_pressure.subscribe(),
         failures: conditions.failures.subscribe(),
         shares: agent.machine.shares.subscribe(),
+        host: agent.machine.host.subscribe(),
         usage,
     }
 }

@@ -5,9 +5,11 @@
 mod config;
 mod criu;
 mod devices;
+mod equipment;
 pub(crate) mod failpoint;
 mod format;
 mod hardware;
+mod host;
 mod ids;
 mod kernel_files;
 mod limits;
@@ -32,10 +34,12 @@ use dray_migration::criu::Criu;
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
 use dray_model::ids::InstanceId;
-use dray_model::node::{Capabilities, NodeInfo};
-use dray_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
+use dray_model::node::NodeInfo;
+use dray_network::{NodeNetwork, NodeSpec};
 use dray_pki::tls::Credentials;
 use dray_runtime::{CgroupRoot, CgroupVersion, Runtime};
+pub(crate) use equipment::Equipment;
+pub(crate) use host::{HOST_READ_INTERVAL, HostFacts};
 use limits::NodeLimits;
 use node_info::describe_node;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind, mount_change};
@@ -55,9 +59,10 @@ pub(crate) struct Machine(Arc<Facilities>);
 #[derive(Debug)]
 pub(crate) struct Facilities {
     pub(crate) config: Config,
-    /// Lacks the shared paths, which change: see [`Machine::current_info`].
+    /// Lacks the shared paths and the host's facts, which change: see [`Machine::current_info`].
     pub(crate) about: NodeInfo,
     pub(crate) shares: watch::Sender<Shares>,
+    pub(crate) host: watch::Sender<HostFacts>,
     pub(crate) limits: NodeLimits,
     pub(crate) credentials: Credentials,
     pub(crate) runtime: Runtime,
@@ -104,12 +109,13 @@ impl Machine {
 
         // The version is empty if the node has no CRIU.
         let criu_version = criu_version.unwrap_or_default();
-        let mut about = describe_node(&config, &limits, &criu_version, cgroup_layout(&cgroups))?;
-        add_network_capabilities(&config, &mut about.capabilities).await?;
+        let about = describe_node(&config, &limits, &criu_version, cgroup_layout(&cgroups))?;
+        let host = HostFacts::read(&config, &HostFacts::default()).await?;
 
         let machine = Machine(Arc::new(Facilities {
             about,
             shares: watch::Sender::new(Shares::read(&config)),
+            host: watch::Sender::new(host),
             credentials: Credentials::load(&config.tls)?,
             runtime: Runtime::new(config.data_dir.join("containers"), run_dir)?,
             cgroups,
@@ -127,10 +133,11 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Describes the node, with the shared paths that it offers now.
+    /// Describes the node, with the shared paths and the network that it has now.
     pub(crate) fn current_info(&self) -> NodeInfo {
         let mut info = self.about.clone();
         self.shares.borrow().add_to(&mut info.capabilities);
+        self.host.borrow().add_to(&mut info.capabilities);
         info
     }
 
@@ -249,21 +256,6 @@ fn open_cgroups(config: &Config) -> Result<CgroupRoot> {
         );
     }
     Ok(cgroups)
-}
-
-/// Fills in the node's MTU and addresses. If it uses encryption, sets up WireGuard and fills in the
-/// public key.
-async fn add_network_capabilities(config: &Config, capabilities: &mut Capabilities) -> Result<()> {
-    let is_encrypted = config.encryption == Encryption::Wireguard;
-    capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
-    capabilities.addresses = dray_network::machine_addresses().await?;
-
-    if is_encrypted {
-        capabilities.public_key = ensure_encryption(config.underlay_ip, config.vxlan.port)
-            .await
-            .context("failed to set up WireGuard encryption between nodes")?;
-    }
-    Ok(())
 }
 
 /// Runs blocking work on tokio's blocking thread pool, so that it doesn't stall the async workers.

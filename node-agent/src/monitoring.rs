@@ -5,5 +5,6 @@
 //! - [`metrics`]: `/metrics` for Prometheus
 
 pub(crate) mod conditions;
+pub(crate) mod host;
 pub(crate) mod metrics;
 pub(crate) mod usage;

@@ -11,7 +11,7 @@ use crate::bridge::{BRIDGE, VOID_BRIDGE};
 use crate::flows::Transport;
 use crate::netlink::{LinkError, Netlink, by_index};
 use crate::netns::{NetNs, NetNsError};
-use crate::node::NodeNetwork;
+use crate::node::{NodeNetwork, max_overlay_mtu};
 use crate::tool;
 use crate::veth::CONTAINER_END;
 use crate::vxlan::TUNNEL;
@@ -43,7 +43,10 @@ impl NodeNetwork {
     /// Stops at the first namespace that can't be entered or interface that rejects the MTU.
     /// Containers that are connected later get the new MTU even then.
     pub async fn set_overlay_mtu(&self, mtu: u32, containers: &[NetNs]) -> Result<(), LinkError> {
-        let mtu = mtu.min(self.largest_mtu);
+        let spec = self.spec();
+        // While the underlay has no address, its MTU can't be assumed to have grown.
+        let largest_mtu = max_overlay_mtu(&self.netlink, spec.underlay, spec.is_encrypted).await;
+        let mtu = mtu.min(largest_mtu.unwrap_or(self.mtu()));
         tracing::debug!(mtu, "setting the overlay's MTU");
         self.mtu.store(mtu, Ordering::Relaxed);
         for container in containers {

@@ -173,7 +173,7 @@ impl NodeNetwork {
 
     /// Whether the loaded rules are still there, and right for the machine. Loading
     /// `/etc/nftables.conf` flushes them, and Docker makes the machine a router. If so, enables
-    /// forwarding on interfaces that are new.
+    /// forwarding on interfaces that are new, and undoes a reset of conntrack's settings.
     ///
     /// # Errors
     /// Returns `Read` if nftables can't be queried, and `Forward` if an interface's sysctl can't be
@@ -183,6 +183,9 @@ impl NodeNetwork {
             let is_loaded = sets::are_loaded().map_err(FirewallError::Read)?;
             let was_router = self.was_router.load(Ordering::Relaxed);
             let is_current = is_loaded && is_router() == was_router;
+            if is_current {
+                relax_conntrack();
+            }
             if is_current && !was_router {
                 enable_link_forwarding().map_err(FirewallError::Forward)?;
             }

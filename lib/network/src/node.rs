@@ -57,8 +57,6 @@ pub struct NodeNetwork {
     pub(crate) netlink: Netlink,
     namespace: NetNs,
     spec: NodeSpec,
-    /// The largest overlay MTU that this node's underlay allows, in bytes.
-    pub(crate) largest_mtu: u32,
     /// The current overlay MTU in bytes, which every node in the cluster supports.
     pub(crate) mtu: AtomicU32,
     pub(crate) links: NodeLinks,
@@ -165,7 +163,6 @@ impl NodeNetwork {
             netlink,
             namespace,
             spec,
-            largest_mtu,
             mtu: AtomicU32::new(largest_mtu),
             links,
             was_router: AtomicBool::default(),
@@ -277,7 +274,7 @@ pub async fn overlay_mtu(underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, 
 }
 
 /// Returns the underlay MTU minus the encapsulation overhead.
-async fn max_overlay_mtu(
+pub(crate) async fn max_overlay_mtu(
     netlink: &Netlink,
     underlay: Ipv4Addr,
     is_encrypted: bool,
@@ -384,7 +381,7 @@ pub(crate) async fn ensure_wireguard_route(netlink: &Netlink, port: u16) -> Resu
 /// The routing table for traffic that must be encrypted.
 const WIREGUARD_TABLE: u32 = 51820;
 /// Name of the WireGuard interface.
-pub(crate) const WIREGUARD_LINK: &str = "dray-wg";
+pub const WIREGUARD_LINK: &str = "dray-wg";
 
 /// Bytes that WireGuard adds to a packet, as assumed by its own default MTU.
 pub(crate) const WIREGUARD_OVERHEAD_BYTES: u32 = 80;

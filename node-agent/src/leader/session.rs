@@ -128,6 +128,7 @@ async fn open_session(
     // The hello lists the shared paths that are mounted now, and `Session::run` ends the session
     // when they change. Mark earlier changes as seen, so that they don't end this session.
     sources.shares.mark_unchanged();
+    sources.host.mark_unchanged();
     let info = agent.machine.current_info();
     let volumes = list_volumes(agent).await;
     let assignment =
@@ -298,6 +299,7 @@ impl Session {
                 // a new session.
                 _ = self.sources.shares.changed() =>
                     bail!("a shared path was mounted or unmounted"),
+                _ = self.sources.host.changed() => bail!("the node's description has changed"),
             }
         }
     }

@@ -22,8 +22,8 @@ use super::limits::NodeLimits;
 /// `criu` is the CRIU version, or empty if no usable CRIU is installed. `cgroup` is the machine's
 /// cgroup layout.
 ///
-/// The result is incomplete: [`super::Machine::open`] fills in the MTU, the addresses and the
-/// public key, and [`super::Machine::current_info`] the shared paths.
+/// The result is incomplete: [`super::Machine::current_info`] fills in the MTU, the addresses, the
+/// public key and the shared paths.
 pub(crate) fn describe_node(
     config: &Config,
     limits: &NodeLimits,

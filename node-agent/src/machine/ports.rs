@@ -24,7 +24,7 @@ impl Machine {
         let config = &self.config;
         let is_local = |ip: IpAddr| {
             ip == config.listen.ip()
-                || self.about.capabilities.addresses.iter().any(|network| network.addr() == ip)
+                || self.host.borrow().addresses.iter().any(|network| network.addr() == ip)
         };
 
         let mut ports = BTreeSet::new();

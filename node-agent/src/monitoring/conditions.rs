@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use dray_host::file::replace_file;
 use dray_model::node_probe::{NodeProbe, ProbeFailures};
-use futures::future::join_all;
+use futures::future::{join, join_all, pending};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -76,8 +76,25 @@ impl NodeConditions {
     /// Runs for the lifetime of the agent.
     pub(crate) async fn run(self) -> Result<()> {
         self.node.watch_assignment().wait_for(|_| self.machine.network().is_ok()).await?;
-        join_all(self.probes().into_iter().map(|probe| self.watch(probe))).await;
-        Ok(())
+        let lasting = self.probes().into_iter().filter(|probe| !is_link(probe));
+        tokio::join!(join_all(lasting.map(|probe| self.watch(probe))), self.watch_links()).1
+    }
+
+    /// Probes the links of the addresses that the machine has at each time.
+    async fn watch_links(&self) -> Result<()> {
+        let mut host = self.machine.host.subscribe();
+        loop {
+            let probes = self.probes();
+            self.results.lock().retain(|probe, _| probes.contains(probe));
+            self.publish();
+
+            let links = probes.into_iter().filter(is_link).map(|probe| self.watch(probe));
+            tokio::select! {
+                // A link's probe only reads, so cancelling it is harmless.
+                _ = join(join_all(links), pending::<()>()) => {}
+                changed = host.changed() => changed?,
+            }
+        }
     }
 
     fn probes(&self) -> BTreeSet<NodeProbe> {
@@ -87,7 +104,7 @@ impl NodeConditions {
             probes.extend([NodeProbe::Dns, NodeProbe::Forwarding, NodeProbe::Ports]);
         }
 
-        probes.extend(capabilities.addresses.iter().copied().map(NodeProbe::Link));
+        probes.extend(self.machine.host.borrow().addresses.iter().copied().map(NodeProbe::Link));
         probes.extend(
             self.machine
                 .config
@@ -181,9 +198,15 @@ impl NodeConditions {
             tracing::warn!("node probe `{probe}` fails: {message}");
         }
         results.insert(probe.clone(), failure);
+        drop(results);
+        self.publish();
+    }
 
+    /// Reports the failures once all probes have run.
+    fn publish(&self) {
+        let results = self.results.lock();
         let has_lost_disk = matches!(results.get(&NodeProbe::Disk), Some(Some(_)));
-        if has_lost_disk || results.len() == self.probes().len() {
+        if has_lost_disk || self.probes().iter().all(|probe| results.contains_key(probe)) {
             let failures = results
                 .iter()
                 .filter_map(|(probe, failure)| Some((probe.clone(), failure.clone()?)))
@@ -195,7 +218,7 @@ impl NodeConditions {
 
     /// Leaves out the links, because only the schedulers know which of them matter.
     fn list_for_doctor(&self, failures: &ProbeFailures) {
-        let listed = failures.iter().filter(|(probe, _)| !matches!(probe, NodeProbe::Link(_)));
+        let listed = failures.iter().filter(|(probe, _)| !is_link(probe));
         let lines: String = listed.flat_map(|(_, message)| [message, "\n"]).collect();
         if let Err(error) =
             replace_file(&self.machine.config.run_dir.join("failing-probes"), lines.as_bytes())
@@ -203,6 +226,10 @@ impl NodeConditions {
             tracing::warn!("failed to list the failing probes for `clusterctl doctor`: {error}");
         }
     }
+}
+
+fn is_link(probe: &NodeProbe) -> bool {
+    matches!(probe, NodeProbe::Link(_))
 }
 
 fn check_disk(dir: &Path) -> Result<()> {

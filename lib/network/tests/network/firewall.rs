@@ -220,6 +220,23 @@ async fn ingress_policy_admits_only_listed_clients() {
     );
 }
 
+#[tokio::test]
+async fn ingress_policy_is_the_same_with_bridge_netfilter() {
+    let (lab, [closed, stranger, friend]) = setup().await;
+    let ingress_restricted = [(VICTIM, [PEER].into())].into();
+    let rules = FirewallRules { ingress_restricted, ..rules(&lab, &[&closed, &stranger]) };
+    lab.nodes[0].apply_firewall(&rules).unwrap();
+
+    // The option of the bridge exists even if the module isn't loaded.
+    let enable = "link set dray0 type bridge nf_call_iptables 1".split(' ');
+    let enabled = lab.nodes[0].namespace().run(|| Command::new("ip").args(enable).status());
+    assert!(enabled.unwrap().unwrap().success());
+
+    let (_listener, address) = closed.listen();
+    assert_eq!(connects(&friend, address), Ok(()));
+    assert_eq!(connects(&stranger, address), Err(ErrorKind::ConnectionRefused));
+}
+
 fn bind_udp(container: &Container, port: u16) -> UdpSocket {
     let address = container.address;
     let socket = container.namespace.run(|| UdpSocket::bind((address, port)).unwrap()).unwrap();

@@ -8,6 +8,7 @@
 use std::net::Ipv4Addr;
 
 use super::{Node, addresses_of, floating_ports_set, set};
+use crate::address::Mac;
 use crate::bridge::BRIDGE;
 use crate::firewall::FirewallRules;
 use crate::node::{NodeSpec, WIREGUARD_LINK};
@@ -201,6 +202,7 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 /// published port (`ct status dnat`) are exempt.
 fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let vxlan_port = node.spec.port;
+    let node_mac = Mac::of(node.spec.overlay.addr());
     // The node's own probe packets come from the overlay's first address, which no task has.
     let probe_source = node.spec.overlay.network();
     // Traffic that doesn't involve the tasks' bridge is forwarded only if the machine is a router.
@@ -229,6 +231,8 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         type filter hook forward priority filter; policy accept;
         iifname != "{BRIDGE}" oifname != "{BRIDGE}" {unrelated_verdict}
         ip saddr {probe_source} iifname "{BRIDGE}" accept
+        # Docker loads br_netfilter, which sends bridged frames here. The bridge table judges them.
+        iifname "{BRIDGE}" oifname "{BRIDGE}" ether daddr != {node_mac} accept
         # Other nodes would mistake these packets for VXLAN traffic.
         iifname "{BRIDGE}" udp dport {vxlan_port} drop
         ip daddr @floating goto to_floating
