@@ -17,8 +17,6 @@ mod preflight;
 mod selected;
 mod threads;
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -334,7 +332,7 @@ impl PeerService for AgentService {
             self.policy.wait_for_refusal().await.map_err(rpc::internal)?;
         }
 
-        let counts = self.machine.blocking(count_connections).await.map_err(rpc::internal)?;
+        let counts = self.policy.count_connections(&self.machine).await.map_err(rpc::internal)?;
 
         // The scheduler replaces each address with the name of its task.
         let items = counts
@@ -405,19 +403,6 @@ impl PeerService for AgentService {
         require_node(&request)?;
         Ok(Response::new(ContactResponse { silence_ms: self.contact.silence_ms() }))
     }
-}
-
-/// Counts the external connections that depend on this node, by task IP or floating IP.
-fn count_connections(machine: &Machine) -> Result<BTreeMap<Ipv4Addr, u32>> {
-    let network = machine.network()?;
-    let mut counts = network.count_nat_flows()?;
-
-    // Connections to a floating IP aren't tracked, so they can't be counted. If this node has just
-    // forwarded packets for one to another node, that counts as one connection.
-    for address in network.forwarded_floating_ips()? {
-        counts.insert(address, 1);
-    }
-    Ok(counts)
 }
 
 /// Looks up one of a task's containers on this node by name. An empty name selects the main

@@ -12,7 +12,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::{fs, io};
 
-pub(crate) use sets::{add_udp_requests, list_addresses, list_udp_requests};
+pub(crate) use sets::{
+    Endpoints, add_udp_requests, list_addresses, list_resets, list_udp_requests,
+};
 
 use crate::address::HOST_END_PREFIX;
 use crate::flows::{PublishedPort, Transport};

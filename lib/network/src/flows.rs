@@ -14,9 +14,11 @@
 //! Replies reach the task through the overlay like any other packet. The kernel removes the entry
 //! when the connection closes.
 
+mod closed;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::{fs, io};
 
 use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_netfilter::conntrack::{
@@ -30,7 +32,7 @@ use rtnetlink::packet_route::rule::RuleAttribute;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BRIDGE;
-use crate::firewall::{add_udp_requests, list_udp_requests};
+use crate::firewall::{Endpoints, add_udp_requests, list_udp_requests};
 use crate::netfilter::{self, NetfilterSocket};
 use crate::netlink::LinkError;
 use crate::netns::NetNsError;
@@ -49,6 +51,12 @@ const TCP_TIMEOUT_S: u32 = 432_000;
 /// The timeout for UDP. At least the kernel's default for a stream
 /// (`nf_conntrack_udp_timeout_stream`).
 const UDP_TIMEOUT_S: u32 = 180;
+
+/// A connection without a packet for this long may be closed. Its task is then asked.
+const IDLE_MIN_S: u32 = 2;
+/// The timeout that a packet gives to the entry of an established connection.
+const ESTABLISHED_TIMEOUT_SYSCTL: &str =
+    "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
 
 /// The state ESTABLISHED of a TCP connection (`enum tcp_conntrack`).
 const ESTABLISHED: u8 = 3;
@@ -84,6 +92,8 @@ pub enum FlowError {
     Conntrack(#[source] io::Error),
     #[error("failed to access the firewall's record of UDP requests")]
     Requests(#[source] io::Error),
+    #[error("failed to ask the tasks which of their connections are open")]
+    Keepalive(#[source] io::Error),
     /// The route to the node that performs NAT for an external connection could not be added.
     #[error(transparent)]
     Route(#[from] LinkError),
@@ -153,17 +163,28 @@ impl NodeNetwork {
     }
 
     /// Counts, per task, the external connections for which this node performs NAT, including tasks
-    /// that now run elsewhere.
+    /// that now run elsewhere. Leaves out those that their task has closed unnoticed.
     ///
     /// # Errors
     /// Fails if the node's namespace can't be entered or its conntrack table can't be listed.
     pub fn count_nat_flows(&self) -> Result<BTreeMap<Ipv4Addr, u32>, FlowError> {
         let range = self.spec().overlay;
+        let (entries, timeout_s) =
+            self.with_conntrack(|table| Ok((table.list()?, established_timeout_s()?)))?;
+
+        let mut open = Vec::new();
+        let mut idle = Vec::new();
+        for entry in entries {
+            let list = if entry.may_be_stale(timeout_s) { &mut idle } else { &mut open };
+            list.extend(entry.nat_endpoints(|address| range.contains(address)));
+        }
+
+        let closed = self.find_closed(&idle).map_err(FlowError::Keepalive)?;
+        open.extend(idle.into_iter().filter(|connection| !closed.contains(connection)));
+
         let mut count = BTreeMap::new();
-        for entry in self.with_conntrack(|table| table.list())? {
-            if let Some(task) = entry.nat_task(|address| range.contains(address)) {
-                *count.entry(task).or_default() += 1;
-            }
+        for (task, _) in open {
+            *count.entry(*task.ip()).or_default() += 1;
         }
         Ok(count)
     }
@@ -266,6 +287,10 @@ pub(crate) fn delete_stale_udp_entries(
     Ok(())
 }
 
+fn established_timeout_s() -> io::Result<u32> {
+    fs::read_to_string(ESTABLISHED_TIMEOUT_SYSCTL)?.trim().parse().map_err(io::Error::other)
+}
+
 /// Returns the conntrack mark for external connections whose NAT is done by the node with the
 /// address `gateway`.
 fn mark_of(gateway: Ipv4Addr) -> u32 {
@@ -287,6 +312,8 @@ struct ConntrackEntry {
     is_translated: bool,
     /// TCP conntrack state (`enum tcp_conntrack`).
     state: Option<u8>,
+    /// When the entry expires unless a packet passes, in seconds from now.
+    timeout_s: u32,
 }
 
 /// Source and destination of one direction of a connection.
@@ -452,6 +479,7 @@ impl ConntrackEntry {
                     (entry.reply, _) = AddressPair::read(&tuples)
                 }
                 ConntrackAttribute::CtaMark(mark) => entry.mark = mark,
+                ConntrackAttribute::CtaTimeout(seconds) => entry.timeout_s = seconds,
                 ConntrackAttribute::CtaProtoInfo(info) => entry.state = state(&info),
                 ConntrackAttribute::CtaStatus(status) => {
                     entry.is_translated = status.intersects(Status::SrcNat | Status::DstNat);
@@ -472,17 +500,24 @@ impl ConntrackEntry {
         self.state.is_some_and(|state| state < ESTABLISHED)
     }
 
-    /// Returns the task's address if this is an open external connection for which this node
-    /// performs NAT.
-    fn nat_task(&self, is_ours: impl Fn(&Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
-        let task =
-            if is_ours(self.original.from.ip()) { self.original.from } else { self.reply.from };
+    /// Whether this is a TCP connection that is idle, half-closed or retransmitting. The last two
+    /// have shorter timeouts.
+    fn may_be_stale(&self, established_timeout_s: u32) -> bool {
+        self.state.is_some_and(|state| state >= ESTABLISHED)
+            && self.timeout_s.saturating_add(IDLE_MIN_S) < established_timeout_s
+    }
+
+    /// Returns both ends as the task sees them, if this is an open external connection for which
+    /// this node performs NAT.
+    fn nat_endpoints(&self, is_ours: impl Fn(&Ipv4Addr) -> bool) -> Option<Endpoints> {
+        let AddressPair { from: task, to: peer } =
+            if is_ours(self.original.from.ip()) { self.original } else { self.reply };
         let outside =
             if is_ours(self.original.from.ip()) { self.original.to } else { self.original.from };
         let passes = !self.is_closed()
             && self.is_translated
             && self.mark & GATEWAY_MARK_MASK != GATEWAY_MARK;
-        (passes && is_ours(task.ip()) && !is_ours(outside.ip())).then_some(*task.ip())
+        (passes && is_ours(task.ip()) && !is_ours(outside.ip())).then_some((task, peer))
     }
 
     /// Converts a conntrack entry to the connection as its task sees it, if it is open and a node

@@ -188,7 +188,7 @@ fn remedy(chains: &str) -> String {
 }
 
 /// Writes the Internet checksum (RFC 1071) at `offset`. An odd last byte must be zero.
-fn set_checksum(bytes: &mut [u8], offset: usize) {
+pub(crate) fn set_checksum(bytes: &mut [u8], offset: usize) {
     let mut sum = 0_u16;
     for word in bytes.as_chunks().0 {
         let (low, carry) = sum.overflowing_add(u16::from_be_bytes(*word));

@@ -156,6 +156,16 @@ impl PolicyEnforcer {
         Ok(())
     }
 
+    /// Counts the external connections that depend on this node, by task IP or floating IP.
+    pub(crate) async fn count_connections(
+        &self,
+        machine: &Machine,
+    ) -> Result<BTreeMap<Ipv4Addr, u32>> {
+        // An outdated catalog can't tell which tasks are gone.
+        let catalog = self.catalog.check_subscribed().is_ok().then(|| self.catalog.current());
+        machine.blocking(move |machine| connections::count(machine, catalog.as_deref())).await
+    }
+
     /// Waits for a new task to appear in the catalog of tasks that every node receives. A task with
     /// `hostAliases`, or in an isolated namespace, may connect to other workloads right at startup,
     /// so this node must know their names, and the firewalls of their nodes must admit the task.

@@ -38,6 +38,7 @@ pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
         filter::table(node, rules),
         nat(node, rules),
         probes(node),
+        keepalive_resets(node),
     ]
     .concat()
 }
@@ -81,6 +82,28 @@ fn probes(node: &Node<'_>) -> String {
         "table ip dray {{\n    set probed {{ type ipv4_addr; flags dynamic,timeout; timeout 3s; }}\
          {}}}\n",
         chains.concat()
+    )
+}
+
+/// Renders the chain that catches the resets with which tasks answer this node's keepalives. It
+/// runs before conntrack, so that a keepalive never ends a connection.
+fn keepalive_resets(node: &Node<'_>) -> String {
+    let sequence = u32::from(node.spec.overlay.addr());
+    format!(
+        r#"
+table ip dray {{
+    set resets {{
+        type ipv4_addr . inet_service . ipv4_addr . inet_service
+        flags dynamic,timeout; timeout 3s;
+    }}
+
+    chain keepalive_answers {{
+        type filter hook prerouting priority raw; policy accept;
+        iifname "{BRIDGE}" tcp flags & rst == rst tcp sequence {sequence} \
+            update @resets {{ ip saddr . tcp sport . ip daddr . tcp dport }} drop
+    }}
+}}
+"#
     )
 }
 

@@ -83,6 +83,12 @@ pub(crate) fn list_udp_requests() -> io::Result<Vec<Endpoints>> {
     Ok(keys.iter().filter_map(|key| decode_endpoints(key)).collect())
 }
 
+/// Lists the connections that tasks have just reset in answer to this node's keepalives.
+pub(crate) fn list_resets() -> io::Result<Vec<Endpoints>> {
+    let keys = list_keys(NetfilterProtoFamily::IPv4, select(TABLE, "resets"))?;
+    Ok(keys.iter().filter_map(|key| decode_endpoints(key)).collect())
+}
+
 /// Lists one of the dynamic sets of addresses in the table `ip dray`.
 pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
     let keys = list_keys(NetfilterProtoFamily::IPv4, select(TABLE, set))?;

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dray_network::{FirewallRules, PublishedPort, Service, Transport};
 
@@ -55,6 +55,46 @@ async fn migrate(
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
 
     (container, stream)
+}
+
+/// A socket in repair mode closes without a packet, as if the network were down.
+#[tokio::test]
+async fn connections_that_ended_unnoticed_are_not_counted() {
+    let lab = Lab::new(2).await;
+    let task = lab.container(0, "t-0@1", TASK).await;
+    lab.forward(&[(TASK, 0)]).await;
+    let (inside, address) = task.listen();
+    let outside = lab.outside.run(|| TcpListener::bind((OUTSIDE, 0)).unwrap()).unwrap();
+    for (node, tasks) in lab.nodes.iter().zip([&[&task][..], &[]]) {
+        let published = [((Transport::Tcp, 8080), published(&[TASK], address.port()))].into();
+        node.apply_firewall(&FirewallRules { published, ..rules(&lab, tasks) }).unwrap();
+    }
+
+    let mut pairs = Vec::new();
+    for _ in 0..2 {
+        for node in [0, 1] {
+            let far = lab.outside.run(|| TcpStream::connect((underlay(node), 8080))).unwrap();
+            pairs.push((far.unwrap(), accept(&inside).0));
+        }
+        pairs.push((task.connect(outside.local_addr().unwrap()).unwrap(), accept(&outside).0));
+    }
+    let counts =
+        || Vec::from_iter(lab.nodes.iter().map(|node| node.count_nat_flows().unwrap()[&TASK]));
+    assert_eq!(counts(), [4, 2]);
+
+    for (one, other) in pairs.split_off(3) {
+        dump_connection(one);
+        dump_connection(other);
+    }
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while counts() != [2, 1] {
+        assert!(Instant::now() < deadline, "{:?}", counts());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    for (one, other) in &mut pairs {
+        assert_delivers(one, other, b"still open");
+    }
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Applies cluster changes inside running containers' network namespaces: closes connections to
-//! departed tasks and adjusts the MTU.
+//! departed tasks and adjusts the MTU. Also counts the external connections of the other tasks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -117,6 +117,29 @@ fn close_connections(machine: &Machine, task: &TaskAssignment, gone: &DepartedTa
         }
     }
     Ok(())
+}
+
+/// Counts the external connections that depend on this node, by task IP or floating IP.
+pub(super) fn count(
+    machine: &Machine,
+    catalog: Option<&Catalog>,
+) -> Result<BTreeMap<Ipv4Addr, u32>> {
+    let network = machine.network()?;
+    let mut counts = network.count_nat_flows()?;
+
+    // A conntrack entry may outlive its task by days.
+    if let Some(catalog) = catalog.filter(|catalog| catalog.index > 0) {
+        let tasks = catalog.services.values().flat_map(|service| service.tasks.values());
+        let present: Addresses = tasks.filter(|task| !task.gone).map(|task| task.ip).collect();
+        counts.retain(|task, _| present.contains(task));
+    }
+
+    // Connections to a floating IP aren't tracked, so they can't be counted. If this node has just
+    // forwarded packets for one to another node, that counts as one connection.
+    for address in network.forwarded_floating_ips()? {
+        counts.insert(address, 1);
+    }
+    Ok(counts)
 }
 
 /// Sets the MTU of this node's containers to `mtu`, the largest that all nodes support.
