@@ -1,6 +1,7 @@
 //! Checks, installs and removes Dray on a machine, which is this one or one that ssh reaches. Every
 //! step can be repeated. [`setup`] has the steps that only the machine itself can take.
 
+mod encryption;
 mod keyring;
 mod packages;
 pub(crate) mod settings;

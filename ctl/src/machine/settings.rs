@@ -23,7 +23,7 @@ pub(crate) struct Settings {
     /// IP address at which the other machines reach this one (default: detected)
     #[arg(long, value_name = "IP")]
     pub(crate) address: Option<Ipv4Addr>,
-    /// A key of node-agent.toml, e.g. encryption=wireguard; can be repeated
+    /// A key of node-agent.toml, e.g. capacity.memory=8Gi; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     node_setting: Vec<Setting>,
     /// A key of scheduler.toml, e.g. cluster_cidr=10.64.0.0/16; can be repeated
@@ -114,22 +114,6 @@ pub(super) fn inherit(common: &BTreeMap<String, u32>, own: &Table) -> Result<Tab
     Ok(table)
 }
 
-/// Makes WireGuard the default of a node whose overlay would cross the internet.
-pub(super) fn encrypt_if_public(node: &mut Table) {
-    let underlay =
-        node.get("underlay_ip").and_then(|address| address.as_str()?.parse::<Ipv4Addr>().ok());
-    if underlay.is_some_and(is_public) {
-        node.entry("encryption").or_insert("wireguard".into());
-    }
-}
-
-fn is_public(address: Ipv4Addr) -> bool {
-    // RFC 6598, which Tailscale uses too.
-    let is_shared = matches!(address.octets(), [100, 64..128, ..]);
-    let is_local = address.is_private() || address.is_loopback() || address.is_link_local();
-    !(is_local || is_shared || address.is_documentation())
-}
-
 /// Returns the address at which others reach a daemon.
 pub(crate) fn advertised(config: &Table) -> Option<SocketAddr> {
     config.get("advertise").or(config.get("listen"))?.as_str()?.parse().ok()
@@ -184,19 +168,5 @@ mod tests {
         let common = ["first_id", "vxlan.port", "capacity.pids"].map(|key| (key.into(), 7)).into();
         let config = inherit(&common, &"first_id = 1".parse().unwrap()).unwrap();
         assert_eq!(config, "first_id = 1\nvxlan.port = 7".parse().unwrap());
-    }
-
-    #[test]
-    fn public_address_defaults_to_encryption() {
-        for (config, expected) in [
-            ("underlay_ip = '11.0.0.7'", Some("wireguard")),
-            ("underlay_ip = '11.0.0.7'\nencryption = 'none'", Some("none")),
-            ("underlay_ip = '10.0.0.7'", None),
-            ("underlay_ip = '100.64.0.7'", None),
-        ] {
-            let mut node = config.parse().unwrap();
-            encrypt_if_public(&mut node);
-            assert_eq!(node.get("encryption").and_then(Value::as_str), expected, "{config}");
-        }
     }
 }

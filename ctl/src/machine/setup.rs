@@ -22,8 +22,11 @@ use dray_proto::internal::{JoinRequest, JoinResponse, Renewal, SchedulerSetup};
 use dray_proto::status::Reason;
 use toml::Table;
 
-use super::settings::{Settings, advertised, encrypt_if_public};
-use super::{CLUSTER_ID_FILE, Machine};
+use super::settings::{Settings, advertised};
+use super::{CLUSTER_ID_FILE, Machine, encryption};
+
+const NEW_CLUSTER_ENCRYPTS: &str = "a new cluster encrypts the traffic between its tasks, unless \
+    `--node-setting encryption=none` lets the nodes' network read and forge it";
 
 /// Timeout for a service to start, and to connect to the leader. Generous, for slow machines.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(180);
@@ -47,7 +50,7 @@ pub(crate) struct Setup<'a> {
     settings: &'a Settings,
     pub(crate) name: NodeName,
     address: Ipv4Addr,
-    /// Whether this machine becomes the first node of its cluster.
+    /// Whether this machine creates a cluster, and has no part of it yet.
     is_first_node: bool,
     _lock: File,
 }
@@ -106,20 +109,18 @@ impl<'a> Setup<'a> {
         })?;
 
         let lock = lock_config_dir()?;
-        let is_first_node = scheduler.is_none() && machine.node.is_none();
+        let is_first_node =
+            scheduler.is_none() && machine.node.is_none() && machine.scheduler.is_none();
         Ok(Setup { machine, settings, name, address, is_first_node, _lock: lock })
     }
 
     /// Validates the configuration that this machine would get as a node, before the cluster hears
     /// of it.
     pub(crate) async fn check_node_config(&self) -> Result<()> {
-        let config = self.node_config(&[EXTERNAL_ADDRESS.into()])?;
+        let mut config = self.node_config(&[EXTERNAL_ADDRESS.into()])?;
         if self.is_first_node {
-            check_encryption(&config).await.context(
-                "the overlay is encrypted by default on a public address; choose a private \
-                 address with --address, or accept unencrypted traffic with `--node-setting \
-                 encryption=none`",
-            )?;
+            encryption::enable_by_default(&mut config);
+            encryption::check_if_enabled(&config).await.context(NEW_CLUSTER_ENCRYPTS)?;
         }
 
         self.check_config(&AGENT, self.machine.node.as_ref(), &config).await
@@ -131,14 +132,18 @@ impl<'a> Setup<'a> {
 
         let files = CertificateFiles::in_dir(AGENT_CERTIFICATE_DIR.as_ref());
         let (key, response) = self.request_certificate(token, &files.key).await?;
+        let config = self.node_config_with_cluster_defaults(&response)?;
+        let reason = if response.encrypted {
+            "this cluster encrypts its traffic"
+        } else {
+            NEW_CLUSTER_ENCRYPTS
+        };
+        encryption::check_if_enabled(&config).await.context(reason)?;
+
         let issued = response.credentials.as_ref().context("the cluster sent no certificate")?;
         save_credentials(issued, &key, &files)?;
         write(&files.key.with_file_name(CLUSTER_ID_FILE), token.cluster_id())?;
 
-        let config = self.node_config_with_cluster_defaults(&response)?;
-        check_encryption(&config)
-            .await
-            .context("this cluster encrypts its overlay; boot another kernel, and join again")?;
         let has_started =
             self.configure_and_start(&AGENT, self.machine.node.as_ref(), &config).await?;
 
@@ -163,7 +168,7 @@ impl<'a> Setup<'a> {
         key_file: &Path,
     ) -> Result<(PrivateKey, JoinResponse)> {
         let key = PrivateKey::ensure(key_file)?;
-        match send_join_request(token, self.join_request(token, &key)?).await {
+        match send_join_request(token, self.join_request(token, &key).await?).await {
             Ok(response) => Ok((key, response)),
             Err(error) if has_reason(&error, Reason::NodeNotApproved) => {
                 // A running agent could save its old key again.
@@ -173,7 +178,7 @@ impl<'a> Setup<'a> {
 
                 let new_key = PrivateKey::ensure(key_file)?;
                 let response =
-                    send_join_request(token, self.join_request(token, &new_key)?).await?;
+                    send_join_request(token, self.join_request(token, &new_key).await?).await?;
                 Ok((new_key, response))
             }
             Err(error) => Err(error),
@@ -190,8 +195,10 @@ impl<'a> Setup<'a> {
         if !response.labels.is_empty() {
             config.entry("labels").or_insert(response.labels.clone().into());
         }
-        if response.encrypted {
-            config.entry("encryption").or_insert("wireguard".into());
+        // Only a cluster without nodes has no common settings.
+        let is_first_node = self.machine.node.is_none() && response.common_settings.is_empty();
+        if response.encrypted || is_first_node {
+            encryption::enable_by_default(&mut config);
         }
         Ok(config)
     }
@@ -210,7 +217,7 @@ impl<'a> Setup<'a> {
         // With an address, a join request also adds the scheduler that runs there.
         let request = JoinRequest {
             scheduler_address: address.to_string(),
-            ..self.join_request(token, key)?
+            ..self.join_request(token, key).await?
         };
         send_join_request(token, request).await?;
         Ok(())
@@ -296,24 +303,18 @@ impl<'a> Setup<'a> {
     }
 
     fn node_config(&self, schedulers: &[String]) -> Result<Table> {
-        let old = self.machine.node.as_ref();
-        let mut config = self.settings.node(old, &self.name, self.address, schedulers)?;
-
-        // The other nodes inherit this.
-        if self.is_first_node {
-            encrypt_if_public(&mut config);
-        }
-
-        Ok(config)
+        self.settings.node(self.machine.node.as_ref(), &self.name, self.address, schedulers)
     }
 
     /// Returns the request that joins this machine as a node, with a certificate for `key`.
-    fn join_request(&self, token: &JoinToken, key: &PrivateKey) -> Result<JoinRequest> {
+    async fn join_request(&self, token: &JoinToken, key: &PrivateKey) -> Result<JoinRequest> {
+        let checked = encryption::check_possible(&self.node_config(&[])?).await;
         Ok(JoinRequest {
             secret: token.secret().clone(),
             name: self.name.to_string(),
             request: key.request()?,
             scheduler_address: String::new(),
+            cannot_encrypt: checked.err().map(|error| format!("{error:#}")).unwrap_or_default(),
         })
     }
 
@@ -467,23 +468,4 @@ fn write(path: &Path, text: &str) -> Result<()> {
     let written = replace_file_durably(path, text.as_bytes());
     let readable = written.and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o644)));
     readable.with_context(|| format!("failed to write {}", path.display()))
-}
-
-/// If the node is to encrypt, creates a WireGuard link in a network namespace that ends with the
-/// command.
-async fn check_encryption(config: &Table) -> Result<()> {
-    if config.get("encryption").and_then(|kind| kind.as_str()) != Some("wireguard") {
-        return Ok(());
-    }
-
-    let mut probe = tokio::process::Command::new("unshare");
-    probe.args(["--net", "ip", "link", "add", "probe", "type", "wireguard"]);
-    let output = probe.output().await.context("failed to run unshare")?;
-
-    ensure!(
-        output.status.success(),
-        "this kernel has no WireGuard ({})",
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    Ok(())
 }

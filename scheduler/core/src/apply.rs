@@ -57,6 +57,7 @@ pub use admission::{blame, check_artifact_room};
 pub use hold::plan_record_held_node;
 pub use namespace_deletion::{check_namespace_has_no_data, check_namespace_is_empty};
 pub use namespaces::check_open as check_namespace;
+pub use network::check_may_join_unencrypted;
 pub use spec_diff::changed_object_fields;
 pub use unknown_volumes::plan_record_volumes;
 pub use volumes::assume_reassigned;

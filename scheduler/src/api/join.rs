@@ -9,6 +9,7 @@ use dray_proto::internal::join_service_server::{JoinService, JoinServiceServer};
 use dray_proto::internal::{JoinRequest, JoinResponse, SchedulerSetup};
 use dray_proto::status::Reason;
 use dray_proto::v1::AddSchedulerRequest;
+use dray_scheduler_core::apply::check_may_join_unencrypted;
 use dray_scheduler_core::trust::{JoinToken, TrustChange, TrustError};
 use dray_scheduler_core::{Op, State};
 use tokio::sync::Semaphore;
@@ -41,12 +42,24 @@ impl JoinService for Joins {
     /// and again with `scheduler_address` once that scheduler runs, to add it to the cluster.
     async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
         let cluster = &self.api.cluster;
-        let JoinRequest { secret, name, request: signing_request, scheduler_address } =
-            request.into_inner();
+        let JoinRequest {
+            secret,
+            name,
+            request: signing_request,
+            scheduler_address,
+            cannot_encrypt,
+        } = request.into_inner();
         let (token_id, secret_hash) = identify(&secret);
         self.check_token(&token_id, &secret_hash).await?;
 
         let node: NodeName = parse_field(&name, "name")?;
+        if !cannot_encrypt.is_empty() {
+            let checked = cluster
+                .handle()
+                .view(|state| check_may_join_unencrypted(state, &node, &cannot_encrypt));
+            checked.map_err(refusal_status)?;
+        }
+
         let key = requested_key(&signing_request)
             .map_err(|_| invalid("request", "must be signed by a P-256 key"))?;
         let join = TrustChange::Join { token: token_id.clone(), node: node.clone(), key: key.id() };

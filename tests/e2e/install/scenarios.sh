@@ -8,6 +8,13 @@ trap 'echo "line $LINENO failed: $BASH_COMMAND"' ERR
 trap '(($? == 0)) || { clusterctl cluster status || true; tail -n 15 "$LAB"/*-dray-*.log; }' EXIT
 set -E
 
+# The docs' commands create an encrypted cluster, which needs a kernel with WireGuard.
+has_wireguard() { unshare --net ip link add probe type wireguard 2>/dev/null; }
+clusterctl() {
+    if [[ $* == 'cluster init '* ]] && ! has_wireguard; then set -- "$@" --node-setting encryption=none; fi
+    command clusterctl "$@"
+}
+
 fail() { echo "$1" && return 1; }
 
 # Prints the indented commands of section $2 of docs/$1.
@@ -192,8 +199,10 @@ moves() {
 
 # Neither a stopped agent, nor a wiped disk, nor a clone makes `node add` or `node remove` lose a volume or copy a task.
 accidents() {
-    unshare --net ip link add probe type wireguard 2>/dev/null ||
-        refused 'has no WireGuard' clusterctl cluster init root@192.0.2.1 --node-setting encryption=wireguard
+    if ! has_wireguard; then
+        refused 'has no WireGuard' command clusterctl cluster init root@192.0.2.1
+        [[ ! -e a/etc/dray/scheduler.toml && ! -e a/etc/dray/node-agent.toml ]]
+    fi
     clusterctl cluster init root@192.0.2.1
     clusterctl node add root@192.0.2.2 --no-scheduler --label has=data
     clusterctl image import "$repository/target/images/redis.tar"
@@ -203,7 +212,7 @@ accidents() {
 
     cp -a b/etc/dray d/dray && ssh root@192.0.2.4 "mv $LAB/d/dray /etc"
     refused "isn't node b" clusterctl node remove b --host root@192.0.2.4
-    clusterctl node add root@192.0.2.4 --address 192.0.2.4 &
+    env clusterctl node add root@192.0.2.4 --address 192.0.2.4 &
     eventually refused 'claims the address' clusterctl node approve b
     sleep 2 && kill $!
     refused 'claims the address' clusterctl node approve b
@@ -212,6 +221,20 @@ accidents() {
     eventually shows '^b +Lost' get nodes
     refused 'may be newer than any copy' clusterctl node remove b
     refused 'lacks the volumes of node/b: db-0/data' clusterctl node add root@192.0.2.3 --name b
+}
+
+# A machine joins an encrypted cluster encrypted, or not at all.
+encryption() {
+    if ! has_wireguard; then
+        nsenter -t "$(<a.pid)" -n -m bash "$repository/tests/e2e/tests/e2e/encryption/wireguard_go.sh" &
+        eventually ssh root@192.0.2.1 wg show dray-wg
+    fi
+    command clusterctl cluster init root@192.0.2.1
+    ssh root@192.0.2.1 wg show dray-wg listen-port | grep -x 51820
+
+    refused 'remove that setting' clusterctl node add root@192.0.2.2 --node-setting encryption=none
+    has_wireguard || refused 'has no WireGuard' clusterctl node add root@192.0.2.2
+    [[ ! -e b/etc/dray/node-agent.toml && $(clusterctl cluster status) == *'nodes 1 of 1 '* ]]
 }
 
 "$1"

@@ -104,11 +104,28 @@ impl VmCluster {
         admin.run(&format!("dpkg -i {MOUNT}/packages/clusterctl_*.deb"), LONG_TIMEOUT)?;
         let first = &self.machines[0].address;
         self.as_admin(&format!("cluster init root@{first} --scheduler-setting '{TIMING}'"))?;
-        for Machine { address, .. } in &self.machines[1..] {
-            self.as_admin(&format!("node add root@{address}"))?;
+        for machine in &self.machines[1..] {
+            self.check_refused_without_wireguard(machine)?;
+            self.as_admin(&format!("node add root@{}", machine.address))?;
+            machine.guest().run("wg show dray-wg public-key", SHORT_TIMEOUT)?;
         }
 
         self.as_admin("rebalance settings --mode off").map(drop)
+    }
+
+    /// Checks that a machine can't join while its kernel can't load WireGuard.
+    fn check_refused_without_wireguard(&self, machine: &Machine) -> Result<()> {
+        const BLOCKER: &str = "/etc/modprobe.d/no-wireguard.conf";
+
+        let guest = machine.guest();
+        guest.put(BLOCKER, b"install wireguard /bin/false\n")?;
+        let added = self.as_admin(&format!("node add root@{}", machine.address));
+        guest
+            .run(&format!("rm {BLOCKER} && test ! -e /etc/dray/node-agent.toml"), SHORT_TIMEOUT)?;
+
+        let refusal = added.err().context("a machine without WireGuard has joined")?.to_string();
+        ensure!(refusal.contains("has no WireGuard"), "{refusal}");
+        Ok(())
     }
 
     /// Runs `clusterctl` with the admin's context, ssh key and packages.

@@ -43,14 +43,15 @@ Examples:
   clusterctl node add root@192.0.2.2 --packages target/dist
   clusterctl node add root@192.0.2.3 --packages target/dist
 
-  # Choose the context's name and the tasks' addresses, and encrypt their traffic
+  # Choose the context's name and the tasks' addresses
   clusterctl cluster init root@192.0.2.1 --context prod \\
-    --scheduler-setting cluster_cidr=10.64.0.0/16 --node-setting encryption=wireguard
+    --scheduler-setting cluster_cidr=10.64.0.0/16
 
   # Create a cluster on this machine
   sudo clusterctl cluster init
 
-On a public address, the tasks' traffic is encrypted unless you set encryption=none.
+WireGuard encrypts the tasks' traffic between machines, unless you pass
+`--node-setting encryption=none`.
 
 Repeating the command does no harm. Over ssh, it also renews the context's token, which lasts a
 year.";

@@ -1,6 +1,6 @@
-//! Published ports and the names in network policies.
+//! Published ports, the names in network policies, and the overlay's encryption.
 
-use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::peer::Peer;
 use dray_model::spec::{Template, WorkloadSpec};
 
@@ -16,6 +16,29 @@ pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
     let problem =
         format!("{name} is reserved for the cluster's nodes in `allowFrom`; choose another name");
     Err(Refusal::invalid("metadata.name", problem))
+}
+
+/// Checks that a machine may become a node although it doesn't encrypt. `cause` says why it doesn't,
+/// and what to do.
+///
+/// # Errors
+/// Refuses a new node if all others encrypt.
+pub fn check_may_join_unencrypted(
+    state: &State,
+    name: &NodeName,
+    cause: &str,
+) -> Result<(), Refusal> {
+    let all_encrypt =
+        state.nodes().values().all(|node| !node.info.capabilities.public_key.is_empty());
+    if state.nodes().is_empty() || !all_encrypt || state.node(name).is_some() {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "{name} can't join, because this cluster encrypts the traffic between its tasks, and the \
+         network could read and forge that of {name}: {cause}"
+    );
+    Err(Refusal::invalid("encryption", problem))
 }
 
 /// Stops `template` from publishing the ports that a workload other than `name` publishes now, and
@@ -66,4 +89,30 @@ pub(super) fn unknown_peers_warning(
     let unknown: Vec<String> = unknown.map(String::from).collect();
     (!unknown.is_empty())
         .then(|| format!("allowFrom: workload {} does not exist yet", unknown.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::Op;
+    use crate::testing::{cluster, node_info, run};
+
+    #[test]
+    fn new_node_of_an_encrypted_cluster_must_encrypt() {
+        let mut state = cluster(1);
+        let mut register = |number, key: &str| {
+            let mut info = node_info(number, 1024);
+            info.capabilities.public_key = key.into();
+            let name = format!("node-{number}").parse().unwrap();
+            run(&mut state, Op::RegisterNode { name, info: info.into() }).map(drop)
+        };
+        register(1, "one").unwrap();
+
+        let refusal = register(2, "").unwrap_err().to_string();
+        assert!(
+            refusal.contains("node-2 can't join") && refusal.contains("wireguard"),
+            "{refusal}"
+        );
+        register(2, "two").unwrap();
+        register(2, "").expect("an admin may turn encryption off, one node after the other");
+    }
 }

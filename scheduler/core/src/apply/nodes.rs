@@ -14,10 +14,11 @@ use super::checkpoints::fail_where;
 use super::cluster_version::init_witnesses;
 use super::restart::restart_services_after_reboot;
 use super::volume_replicas::with_replica_resync_due;
-use super::{daemons, draining, stale_assumption};
+use super::{daemons, draining, network, stale_assumption};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
+use crate::version::ClusterVersion;
 use crate::volume_replication::VolumeGroup;
 
 /// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it
@@ -180,6 +181,11 @@ fn resync_replicas_on(state: &mut State, name: &NodeName) {
 }
 
 fn join(state: &mut State, name: &NodeName, info: &NodeInfo) -> Result<(), Refusal> {
+    if state.cluster_version() >= ClusterVersion::V2 && info.capabilities.public_key.is_empty() {
+        let cause = "set `encryption = \"wireguard\"` in its node-agent.toml";
+        network::check_may_join_unencrypted(state, name, cause)?;
+    }
+
     let cidr = state.cidr();
     let now_ms = state.clock_ms();
     let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };

@@ -36,3 +36,8 @@ fn campaign_schedulers_move_under_a_client() -> Result<()> {
 fn accidents_lose_no_volume() -> Result<()> {
     run("accidents")
 }
+
+#[test]
+fn new_cluster_admits_only_machines_that_encrypt() -> Result<()> {
+    run("encryption")
+}
