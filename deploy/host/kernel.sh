@@ -107,8 +107,6 @@ check_limits() {
     [[ $hard == unlimited || $hard -ge 20000 ]] || note "the hard limit on open files is $hard: a busy node needs 20000 or more"
     setpriv --dump 2>/dev/null | grep -q '^Capability bounding set:.*sys_resource' ||
         note "no CAP_SYS_RESOURCE: container ulimits cannot exceed the host's, and dumping a container requires a user namespace"
-    ! grep -qs '^[^#]' /etc/subuid /etc/subgid ||
-        note "ranges in /etc/subuid or /etc/subgid may overlap container IDs: remove them, or set first_id (docs/install.md)"
     [[ $(stat -f -c %T /run) == tmpfs ]] ||
         note "/run is not a tmpfs: CRIU cannot cache its kernel feature checks; 'clusterctl local' gives each node its own tmpfs"
 }

@@ -10,6 +10,7 @@ pub(crate) mod failpoint;
 mod format;
 mod hardware;
 mod host;
+mod host_users;
 mod ids;
 mod kernel_files;
 mod limits;

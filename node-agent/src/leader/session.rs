@@ -129,7 +129,7 @@ async fn open_session(
     // when they change. Mark earlier changes as seen, so that they don't end this session.
     sources.shares.mark_unchanged();
     sources.host.mark_unchanged();
-    let info = agent.machine.current_info();
+    let info = agent.machine.registration_info();
     let volumes = list_volumes(agent).await;
     let assignment =
         if hello_includes_assignment { Some(last_assignment(agent).await) } else { None };

@@ -1,10 +1,11 @@
 //! Tracks the parts of the node's description that change while the agent runs. A change makes the
 //! agent register again.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use dray_model::node::Capabilities;
+use dray_model::node::{Capabilities, NodeInfo};
 use dray_network::node::WIREGUARD_LINK;
 use dray_network::{ensure_encryption, machine_addresses, overlay_mtu};
 use ipnet::Ipv4Net;
@@ -12,6 +13,7 @@ use nix::net::if_::if_nametoindex;
 
 use super::Machine;
 use super::config::{Config, Encryption};
+use super::host_users::HostUsers;
 
 /// Interval between readings of the host. The same as for the repairs of the node's network.
 pub(crate) const HOST_READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,6 +27,7 @@ pub(crate) struct HostFacts {
     mtu: u32,
     /// The WireGuard public key, or empty without encryption.
     public_key: String,
+    users: HostUsers,
 }
 
 impl HostFacts {
@@ -40,7 +43,8 @@ impl HostFacts {
                 .context("failed to set up WireGuard encryption between nodes")?;
         }
 
-        Ok(HostFacts { addresses: machine_addresses().await?, mtu, public_key })
+        let users = HostUsers::read("/etc".as_ref(), config.first_id)?;
+        Ok(HostFacts { addresses: machine_addresses().await?, mtu, public_key, users })
     }
 
     pub(super) fn add_to(&self, capabilities: &mut Capabilities) {
@@ -51,6 +55,19 @@ impl HostFacts {
 }
 
 impl Machine {
+    /// Describes the node for its registration. A checkpoint's description lacks the host's users.
+    pub(crate) fn registration_info(&self) -> NodeInfo {
+        let mut info = self.current_info();
+        info.capabilities.host_user_addresses = self.host.borrow().users.addresses();
+        info
+    }
+
+    /// Names a user or group of the machine that shares IDs with a task's containers.
+    pub(crate) fn host_user_sharing(&self, ip: Ipv4Addr) -> Option<String> {
+        let offset = self.joined().ok()?.0.cidr.index(ip)?;
+        self.host.borrow().users.sharing(offset).map(String::from)
+    }
+
     /// Reads the host again. `needed` are the networks of the tasks' floating IPs.
     pub(crate) async fn read_host(&self, needed: &[Ipv4Net]) -> Result<()> {
         let before = self.host.borrow().clone();
@@ -58,7 +75,7 @@ impl Machine {
         now.addresses = with_missing(now.addresses, &before.addresses, needed);
 
         if now != before {
-            tracing::info!(?now, "the host has changed");
+            tracing::info!(addresses = ?now.addresses, mtu = now.mtu, "the host has changed");
             self.host.send_replace(now);
         }
         Ok(())

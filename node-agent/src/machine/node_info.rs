@@ -58,6 +58,7 @@ pub(crate) fn describe_node(
             public_key: String::new(),
             mtu: 0,
             addresses: Vec::new(),
+            host_user_addresses: Vec::new(),
         },
     })
 }

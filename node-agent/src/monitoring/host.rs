@@ -1,6 +1,8 @@
 //! Follows changes of the host. The agent registers again after most of them, and restarts after
 //! those that its limits depend on. Containers notice neither.
 
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -8,16 +10,18 @@ use tokio::time::sleep;
 
 use crate::handle::NodeHandle;
 use crate::machine::{Equipment, HOST_READ_INTERVAL, Machine};
+use crate::network::catalog::Catalog;
 
 /// Interval between readings of the equipment. A change must show in two of them, so that the agent
 /// doesn't restart in the middle of a package's upgrade.
 const EQUIPMENT_READ_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs for the lifetime of the agent. Fails when the agent must restart.
-pub(crate) async fn run(machine: Machine, node: NodeHandle) -> Result<()> {
+pub(crate) async fn run(machine: Machine, node: NodeHandle, catalog: Catalog) -> Result<()> {
     tokio::select! {
-        // Neither arm is cancelled before the agent exits.
+        // No arm is cancelled before the agent exits.
         result = follow_facts(&machine, &node) => result,
+        result = register_after_upgrade(&machine, &catalog) => result,
         // Nothing would restart the agent of a local cluster.
         result = follow_equipment(&machine, &node), if !machine.config.shares_kernel() => result,
     }
@@ -25,6 +29,7 @@ pub(crate) async fn run(machine: Machine, node: NodeHandle) -> Result<()> {
 
 async fn follow_facts(machine: &Machine, node: &NodeHandle) -> Result<()> {
     let mut last_failure = None;
+    let mut reported = BTreeSet::new();
     loop {
         sleep(HOST_READ_INTERVAL).await;
 
@@ -34,9 +39,47 @@ async fn follow_facts(machine: &Machine, node: &NodeHandle) -> Result<()> {
 
         let failure = machine.read_host(&needed).await.err().map(|error| format!("{error:#}"));
         if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
-            tracing::warn!("failed to read the host's network: {failure}");
+            tracing::warn!("failed to read the host's network and users: {failure}");
         }
         last_failure = failure;
+
+        reported = report_shared_ids(machine, node, &reported);
+    }
+}
+
+/// Warns of the tasks that are older than a user with the same IDs, except those `reported` before.
+/// Returns the addresses of all such tasks.
+fn report_shared_ids(
+    machine: &Machine,
+    node: &NodeHandle,
+    reported: &BTreeSet<Ipv4Addr>,
+) -> BTreeSet<Ipv4Addr> {
+    let mut sharing = BTreeSet::new();
+    for task in node.assignment().tasks.values() {
+        let Some(user) = machine.host_user_sharing(task.ip) else { continue };
+        if !reported.contains(&task.ip) {
+            let message = format!(
+                "{user} on {} has IDs of the task's containers, and can act as their users; remove \
+                 that entry, or scale the workload to zero and back, which gives its tasks other IDs",
+                machine.config.name
+            );
+            node.warn(Some(&task.task), "SharedUserIDs", message);
+        }
+        sharing.insert(task.ip);
+    }
+    sharing
+}
+
+/// The schedulers record only what the cluster version allows, so the node registers again when that
+/// is raised.
+async fn register_after_upgrade(machine: &Machine, catalog: &Catalog) -> Result<()> {
+    let mut changes = catalog.watch();
+    let mut version = changes.wait_for(|catalog| catalog.index > 0).await?.cluster_version;
+    loop {
+        let raised =
+            changes.wait_for(|catalog| catalog.cluster_version > version).await?.cluster_version;
+        version = raised;
+        machine.host.send_modify(|_| {});
     }
 }
 

@@ -1,6 +1,7 @@
 //! The cluster's flat address range, and the MAC address and UID range that are derived from a
 //! task's IP. Both are the same on every node, so they survive a migration.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::Ipv4Addr;
 
@@ -99,6 +100,38 @@ impl ClusterCidr {
     }
 }
 
+/// Offsets of addresses in the cluster CIDR, from `first` to `last`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OffsetRange {
+    pub first: u32,
+    pub last: u32,
+}
+
+impl OffsetRange {
+    /// The most ranges that [`OffsetRange::merge`] returns.
+    pub const COUNT_MAX: usize = 256;
+
+    pub fn contains(self, offset: u32) -> bool {
+        (self.first..=self.last).contains(&offset)
+    }
+
+    /// Returns sorted, disjoint ranges that cover all of `ranges`. If there would be too many, the
+    /// last one also covers the gaps.
+    pub fn merge(ranges: impl IntoIterator<Item = OffsetRange>) -> Vec<OffsetRange> {
+        let mut merged: Vec<OffsetRange> = Vec::new();
+        for range in BTreeSet::from_iter(ranges) {
+            let is_full = merged.len() == OffsetRange::COUNT_MAX;
+            match merged.last_mut() {
+                Some(before) if is_full || range.first <= before.last.saturating_add(1) => {
+                    before.last = before.last.max(range.last);
+                }
+                Some(_) | None => merged.push(range),
+            }
+        }
+        merged
+    }
+}
+
 /// An Ethernet address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Mac(pub [u8; 6]);
@@ -130,6 +163,16 @@ mod tests {
         assert_eq!(cidr.index(ip), Some(300));
         assert_eq!(cidr.id_base(ip), Some(300 * 65_536));
         assert_eq!(Mac::of(ip).to_string(), "02:d7:0a:58:01:2c");
+    }
+
+    #[test]
+    fn merged_ranges_cover_all_offsets() {
+        let range = |first, last| OffsetRange { first, last };
+        let merged = OffsetRange::merge([range(9, 9), range(1, 5), range(2, 3), range(6, 7)]);
+        assert_eq!(merged, [range(1, 7), range(9, 9)]);
+
+        let many = OffsetRange::merge((0..1000).map(|half| range(2 * half, 2 * half)));
+        assert_eq!((many.len(), many.last()), (OffsetRange::COUNT_MAX, Some(&range(510, 1998))));
     }
 
     #[test]

@@ -273,6 +273,10 @@ pub struct Capabilities {
     /// The values of [`COMMON_SETTINGS`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub common_settings: BTreeMap<String, u32>,
+    /// The addresses whose containers' IDs the machine's users have, or may soon get. From cluster
+    /// version 2 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_user_addresses: Vec<crate::address::OffsetRange>,
 }
 
 /// The keys of `node-agent.toml` that must be the same on all nodes.

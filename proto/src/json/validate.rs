@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use dray_model::address::OffsetRange;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointAssignment, CheckpointEvent, ImageAssignment,
     MigrationAssignment, ReplicationOutcome, TaskAssignment, TaskReport,
@@ -52,6 +53,7 @@ pub(super) fn agent_message(message: &mut AgentMessage) -> Result {
     match message {
         AgentMessage::Hello(hello) => {
             hello.info.capabilities.addresses.truncate(ADDRESSES_MAX);
+            hello.info.capabilities.host_user_addresses.truncate(OffsetRange::COUNT_MAX);
             check_hello(hello)
         }
         AgentMessage::Report(report) => {
@@ -93,6 +95,7 @@ pub(super) fn scheduler_message(message: &mut SchedulerMessage) -> Result {
 /// The checkpoint's description comes from a file that a user has supplied.
 pub(super) fn stored_checkpoint(checkpoint: &mut StoredCheckpoint) -> Result {
     checkpoint.capabilities.addresses.truncate(ADDRESSES_MAX);
+    checkpoint.capabilities.host_user_addresses.clear();
     bound_checkpoint_file(&mut checkpoint.file);
     check_template(&checkpoint.subject.spec.template, "subject")
 }

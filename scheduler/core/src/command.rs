@@ -714,6 +714,9 @@ impl Op {
             Op::Report(report) if report.images.iter().any(|image| !image.volumes.is_empty()) => {
                 ClusterVersion::V2
             }
+            Op::RegisterNode { info, .. } if !info.capabilities.host_user_addresses.is_empty() => {
+                ClusterVersion::V2
+            }
             _ => ClusterVersion::FIRST,
         };
         self.nested().iter().map(Op::min_version).fold(own, Ord::max)

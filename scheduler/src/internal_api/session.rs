@@ -247,12 +247,17 @@ impl session_service_server::SessionService for SessionService {
         let certified_name = auth::node(&request)?;
         let certificate = Certificate::of_request(&request)?;
         let mut messages = request.into_inner();
-        let Hello { name, info, protocol, oldest_protocol, seen, volumes, assignment } =
+        let Hello { name, mut info, protocol, oldest_protocol, seen, volumes, assignment } =
             *receive_hello(&mut messages).await?;
         if name != certified_name {
             return Err(auth::denied(format!(
                 "the certificate of {certified_name} is not valid for node {name}"
             )));
+        }
+
+        // A scheduler of the previous release couldn't decode the field.
+        if self.cluster.handle().view(State::cluster_version) < ClusterVersion::V2 {
+            info.capabilities.host_user_addresses.clear();
         }
 
         let key_id = certificate.key.id();

@@ -1,4 +1,4 @@
-//! Published ports, the names in network policies, and the overlay's encryption.
+//! Published ports, the names in network policies, and what the overlay asks of a node.
 
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::peer::Peer;
@@ -39,6 +39,15 @@ pub fn check_may_join_unencrypted(
          network could read and forge that of {name}: {cause}"
     );
     Err(Refusal::invalid("encryption", problem))
+}
+
+/// Keeps new tasks from the addresses whose IDs belong to a user of any node, because a task may
+/// migrate to each.
+pub(super) fn avoid_host_users(state: &mut State) {
+    let reported =
+        state.nodes().values().flat_map(|node| &node.info.capabilities.host_user_addresses);
+    let reported = reported.copied().collect();
+    state.addresses_mut().avoid(reported);
 }
 
 /// Stops `template` from publishing the ports that a workload other than `name` publishes now, and
@@ -93,8 +102,24 @@ pub(super) fn unknown_peers_warning(
 
 #[cfg(test)]
 mod tests {
+    use dray_model::address::OffsetRange;
+
     use crate::command::Op;
-    use crate::testing::{cluster, node_info, run};
+    use crate::testing::{cluster, node_info, place_task, run, workload_spec};
+    use crate::version::ClusterVersion;
+
+    #[test]
+    fn new_task_avoids_the_users_of_every_node() {
+        let mut state = cluster(2);
+        let mut info = node_info(2, 1024);
+        info.capabilities.host_user_addresses = vec![OffsetRange { first: 1, last: 66 }];
+        let register = Op::RegisterNode { name: "node-2".parse().unwrap(), info: info.into() };
+        assert_eq!(register.min_version(), ClusterVersion::V2);
+        run(&mut state, register).unwrap();
+
+        let (task, _) = place_task(&mut state, "web-0", workload_spec());
+        assert_eq!(state.cidr().index(state.task(&task).unwrap().ip), Some(67));
+    }
 
     #[test]
     fn new_node_of_an_encrypted_cluster_must_encrypt() {

@@ -28,9 +28,14 @@ pub(super) fn register(state: &mut State, name: &NodeName, info: &NodeInfo) -> O
     check_addresses(state, name, info)?;
     check_public_key(state, name, info)?;
 
+    let reported_before =
+        state.node(name).map(|old| old.info.capabilities.host_user_addresses.clone());
     match state.node(name).cloned() {
         Some(old) => reregister(state, old, info),
         None => join(state, name, info)?,
+    }
+    if reported_before.unwrap_or_default() != info.capabilities.host_user_addresses {
+        network::avoid_host_users(state);
     }
 
     daemons::reassign_slots(state);

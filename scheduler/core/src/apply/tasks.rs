@@ -35,7 +35,7 @@ pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> OpRes
 pub(super) fn allocate_ip(state: &mut State) -> Result<Ipv4Addr, Refusal> {
     state
         .addresses_mut()
-        .allocate()
+        .allocate_for_task()
         .ok_or_else(|| Refusal::NoAddress { cidr: state.cidr().to_string() })
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use dray_model::address::ClusterCidr;
+use dray_model::address::{ClusterCidr, OffsetRange};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
@@ -21,11 +21,20 @@ pub struct AddressPool {
     /// address back, unless the range was exhausted in the meantime.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     left: OrdMap<String, Ipv4Addr>,
+    /// The addresses whose containers' IDs belong to a user of some node. Sorted and disjoint.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    avoided: Vec<OffsetRange>,
 }
 
 impl AddressPool {
     pub(super) fn new(cidr: ClusterCidr) -> AddressPool {
-        AddressPool { cidr, next: GATEWAY + 1, taken: OrdSet::unit(GATEWAY), left: OrdMap::new() }
+        AddressPool {
+            cidr,
+            next: GATEWAY + 1,
+            taken: OrdSet::unit(GATEWAY),
+            left: OrdMap::new(),
+            avoided: Vec::new(),
+        }
     }
 
     pub fn cidr(&self) -> ClusterCidr {
@@ -44,16 +53,43 @@ impl AddressPool {
 
     /// Allocates a free address. Returns `None` if the range is exhausted.
     pub(crate) fn allocate(&mut self) -> Option<Ipv4Addr> {
-        let hosts = self.cidr.hosts();
-        if self.taken.len() >= hosts as usize {
+        if self.taken.len() >= self.cidr.hosts() as usize {
             return self.take_retained();
         }
 
-        let free =
-            (self.next..=hosts).chain(1..self.next).find(|index| !self.taken.contains(index));
-        let index = free?;
+        let index = self.free_offsets().next()?;
+        self.take(index)
+    }
+
+    /// Allocates an address whose IDs no user of a node has. If there is none, allocates any, so
+    /// that no node can keep the cluster from creating tasks.
+    pub(crate) fn allocate_for_task(&mut self) -> Option<Ipv4Addr> {
+        let unshared = self.free_offsets().find(|index| !self.is_avoided(*index));
+        match unshared {
+            Some(index) => self.take(index),
+            None => self.allocate(),
+        }
+    }
+
+    /// Replaces the addresses that [`AddressPool::allocate_for_task`] avoids.
+    pub(crate) fn avoid(&mut self, ranges: Vec<OffsetRange>) {
+        self.avoided = OffsetRange::merge(ranges);
+    }
+
+    fn is_avoided(&self, index: u32) -> bool {
+        let candidate = self.avoided.partition_point(|range| range.last < index);
+        self.avoided.get(candidate).is_some_and(|range| range.contains(index))
+    }
+
+    /// Returns the offsets of the free addresses, in the order of their turns.
+    fn free_offsets(&self) -> impl Iterator<Item = u32> {
+        let all = (self.next..=self.cidr.hosts()).chain(1..self.next);
+        all.filter(|index| !self.taken.contains(index))
+    }
+
+    fn take(&mut self, index: u32) -> Option<Ipv4Addr> {
         self.taken.insert(index);
-        self.next = if index == hosts { 1 } else { index + 1 };
+        self.next = if index == self.cidr.hosts() { 1 } else { index + 1 };
         self.cidr.host(index)
     }
 
@@ -119,6 +155,17 @@ mod tests {
         addresses.release(all[4]);
         assert_eq!(addresses.allocate(), Some(all[4]));
         assert_eq!(addresses.allocate(), None);
+    }
+
+    #[test]
+    fn tasks_get_the_addresses_of_host_users_last() {
+        let mut addresses = AddressPool::new("10.0.0.0/28".parse().unwrap());
+        addresses
+            .avoid(vec![OffsetRange { first: 8, last: 13 }, OffsetRange { first: 1, last: 5 }]);
+
+        let all = std::iter::from_fn(|| addresses.allocate_for_task());
+        let all: Vec<u8> = all.map(|ip| ip.octets()[3]).collect();
+        assert_eq!((&all[..3], all.len()), (&[6, 7, 14][..], 13));
     }
 
     #[test]

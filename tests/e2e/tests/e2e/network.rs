@@ -3,6 +3,7 @@
 
 use std::io::Read as _;
 use std::net::TcpListener;
+use std::ops::Range;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
@@ -338,6 +339,34 @@ fn wait_for_lookup(cluster: &Cluster, task: &str, name: &str, expected: &str) ->
     wait::until_ok(&format!("{name} to be {expected} for {task}"), WAIT_TIMEOUT, || {
         let answer = shell_in(cluster, task, &format!("nslookup -type=a {name}. 2>&1 || true"))?;
         ensure!(answer.contains(expected), "{answer}");
+        Ok(())
+    })
+}
+
+#[test]
+fn tasks_share_no_ids_with_a_nodes_users() -> Result<()> {
+    const SUBORDINATE_IDS: Range<u32> = 100_000..50_000_000;
+
+    with_cluster("host-users", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        let entry = format!("ann:{}:{}", SUBORDINATE_IDS.start, SUBORDINATE_IDS.len());
+        cluster.sh(
+            "node-2",
+            &format!("echo {entry} >/run/subuid && mount --bind /run/subuid /etc/subuid"),
+        )?;
+        cluster.restart("node-2")?;
+        wait::until_ok("node-2 to register again", WAIT_TIMEOUT, || {
+            ensure!(cluster.log("node-2")?.matches("connected to the leader").count() > 1);
+            Ok(())
+        })?;
+
+        cluster.apply(&shell("app", 1, "exec sleep 1000"))?;
+        cluster.wait_running("app-0")?;
+        cluster.sh("node-2", "umount /etc/subuid && rm /run/subuid")?;
+
+        let root: u32 =
+            shell_in(cluster, "app-0", "awk '{print $2; exit}' /proc/self/uid_map")?.parse()?;
+        ensure!(root >= SUBORDINATE_IDS.end, "the task has the IDs from {root}");
         Ok(())
     })
 }
