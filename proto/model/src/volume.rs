@@ -221,6 +221,14 @@ pub struct Volume {
     /// Whether the volume is deleted with its task; see [`crate::image_volumes`].
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub ephemeral: bool,
+    /// Whether the volume's last workload, which has been deleted, was a daemon. The volume then
+    /// stays on its node. Meaningless while it has a workload.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub left_by_daemon: bool,
+    /// The node whose data this is, if it may be a daemon's and had to leave that node. Only a
+    /// daemon's task on that node gets the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub displaced_from: Option<NodeName>,
 }
 
 impl Volume {
@@ -248,6 +256,8 @@ impl Volume {
             destination: None,
             project: None,
             ephemeral: false,
+            left_by_daemon: false,
+            displaced_from: None,
         }
     }
 
@@ -257,6 +267,11 @@ impl Volume {
         let is_next_run = workload.spec.kind.is_job() && task.revision != workload.revision;
         let is_mounted = workload.spec.template.volumes().any(|mount| mount.name == self.id.name);
         self.ephemeral && (is_next_run || !is_mounted)
+    }
+
+    /// The node on which a daemon's task gets the volume.
+    pub fn home(&self) -> &NodeName {
+        self.displaced_from.as_ref().unwrap_or(&self.node)
     }
 
     /// The volume's current replica and the retired one that it is replacing, if they exist.

@@ -25,6 +25,7 @@ use humantime::format_duration;
 
 use crate::floating_ips;
 use crate::state::State;
+use crate::version::ClusterVersion;
 
 /// A consistency group: volumes that are replicated, failed over and moved together. It is never
 /// empty, and all its volumes are on one node.
@@ -194,9 +195,30 @@ impl<'a> VolumeGroup<'a> {
             .or_else(|| floating_ips::choose(self.state, slot, &workload.spec).ok()?)
     }
 
-    /// The node that a user has asked to move this volume group to.
+    /// The node that this volume group must move to: that of its daemon's task, or the one that a
+    /// user has asked for.
     pub fn destination(&self) -> Option<&'a NodeName> {
-        self.volumes().find_map(|volume| volume.destination.as_ref())
+        self.awaiting_daemon_node()
+            .or_else(|| self.volumes().find_map(|volume| volume.destination.as_ref()))
+    }
+
+    /// The node of the daemon's task that these volumes belong to, if they are on another one.
+    pub(crate) fn awaiting_daemon_node(&self) -> Option<&'a NodeName> {
+        let Volume { id, node, .. } = self.first();
+        if id.is_detached() || self.state.cluster_version() < ClusterVersion::V2 {
+            return None;
+        }
+
+        let slots = &self.state.workload(&id.task.workload)?.daemon_slots;
+        slots.get(&id.task.slot).filter(|own| *own != node)
+    }
+
+    /// Whether the volumes belong to a daemon, which may have been deleted.
+    pub(crate) fn is_of_daemon(&self) -> bool {
+        match self.spec() {
+            Some(spec) => spec.kind == WorkloadKind::Daemon,
+            None => self.first().left_by_daemon && !self.first().id.is_detached(),
+        }
     }
 
     /// Whether the volume group has to leave its node, because of a drain or a user's request. A
@@ -209,8 +231,7 @@ impl<'a> VolumeGroup<'a> {
             .state
             .node(&self.first().node)
             .is_some_and(|node| node.draining && !is_parked(node));
-        let is_daemon = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
-        (is_drained && !is_daemon) || self.destination().is_some()
+        (is_drained && !self.is_of_daemon()) || self.destination().is_some()
     }
 
     /// The additional disk capacity that a node needs to hold a replica of this volume group,
@@ -234,8 +255,11 @@ impl<'a> VolumeGroup<'a> {
         let is_wanted = self
             .destination()
             .map_or_else(|| self.task_could_run_on(node), |wanted| *wanted == node.name);
+        // A daemon's task also starts on a cordoned node.
+        let is_open = node.is_schedulable()
+            || (node.is_ready() && self.awaiting_daemon_node() == Some(&node.name));
         is_wanted
-            && node.is_schedulable()
+            && is_open
             && node.name != self.first().node
             && self.fits_disk_of(node)
     }

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::spec::{Template, WorkloadKind};
-use dray_model::{Node, Workload};
+use dray_model::{Node, Volume, Workload};
 
 use crate::place::{check_affinity, check_selector, check_taints};
 use crate::state::{Claim, State};
+use crate::version::ClusterVersion;
+use crate::volume_replication::VolumeGroup;
 
 /// Recomputes the task ordinal (slot) of each eligible node for all daemon workloads. Call after
 /// nodes change.
@@ -70,6 +72,32 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
     slots
 }
 
+/// Records in the volumes of a workload that is being removed whether it was a daemon.
+pub(super) fn mark_volumes_left_by(state: &mut State, workload: &Workload) {
+    if state.cluster_version() < ClusterVersion::V2 {
+        return;
+    }
+
+    let left_by_daemon = workload.spec.kind == WorkloadKind::Daemon;
+    for volume in state.volumes().of_workload(&workload.name).cloned().collect::<Vec<_>>() {
+        let displaced_from = if left_by_daemon { volume.displaced_from.clone() } else { None };
+        if (left_by_daemon, &displaced_from) != (volume.left_by_daemon, &volume.displaced_from) {
+            state.put_volume(Volume { left_by_daemon, displaced_from, ..volume });
+        }
+    }
+}
+
+/// Returns [`Volume::displaced_from`] for volumes that a drain or a failover takes off their node.
+///
+/// Before cluster version 2, a deleted workload left no trace in its volumes. So any volume without
+/// a workload may be a daemon's.
+pub(super) fn displaced_from(state: &State, group: &VolumeGroup<'_>) -> Option<NodeName> {
+    let volume = group.first();
+    let may_be_of_daemon = group.is_of_daemon() || group.spec().is_none();
+    let is_recorded = state.cluster_version() >= ClusterVersion::V2 && !volume.id.is_detached();
+    (may_be_of_daemon && is_recorded).then(|| volume.home().clone())
+}
+
 fn has_slot(slots: &DaemonSlots, node: &Node) -> bool {
     slots.values().any(|name| *name == node.name)
 }
@@ -92,14 +120,14 @@ fn existing_slot(
 ) -> Option<u32> {
     let tasks = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
     let volumes = state.volumes().of_workload(&workload.name);
-    let volumes = volumes.filter(|volume| volume.node == *node && !volume.id.is_detached());
+    let volumes = volumes.filter(|volume| volume.home() == node && !volume.id.is_detached());
 
     let mut ids = tasks.map(|task| &task.id).chain(volumes.map(|volume| &volume.id.task));
     ids.find(|id| !slots.contains_key(&id.slot)).map(|id| id.slot)
 }
 
-/// The daemon workload's first unassigned task ordinal (slot) whose volumes, if any, are on this
-/// node.
+/// The daemon workload's first unassigned task ordinal (slot) whose volumes, if any, belong to
+/// this node.
 fn free_slot(
     state: &State,
     workload: &Workload,
@@ -108,6 +136,6 @@ fn free_slot(
 ) -> Option<u32> {
     (0..u32::MAX).filter(|slot| !slots.contains_key(slot)).find(|&slot| {
         let id = TaskId { workload: workload.name.clone(), slot };
-        state.volumes().of_slot(&id).all(|volume| volume.node == *node)
+        state.volumes().of_slot(&id).all(|volume| volume.home() == node)
     })
 }

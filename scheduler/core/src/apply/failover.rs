@@ -9,6 +9,7 @@ use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, VolumeReplica};
 
 use super::abort::abort_of_task;
+use super::daemons::displaced_from;
 use super::stale_assumption;
 use super::volume_bases::{self, give_up_copy};
 use super::volume_replicas::{existing_group, release_replicas, with_replica_resync_due};
@@ -148,6 +149,7 @@ fn promote_replicas_or_detach(state: &mut State, slot: &TaskId, last_write_ms: u
         return;
     };
 
+    let displaced_from = displaced_from(state, &group);
     let data_loss = describe_data_loss(&replica, last_write_ms);
     let new_primaries: Vec<Volume> =
         volumes.iter().filter_map(|volume| promoted(volume, &replica)).collect();
@@ -166,7 +168,8 @@ fn promote_replicas_or_detach(state: &mut State, slot: &TaskId, last_write_ms: u
             volume.node
         );
         state.warn(&volume.id, "FailedOver", message);
-        state.put_volume(Volume { created_ms: state.clock_ms(), ..volume });
+        let displaced_from = displaced_from.clone();
+        state.put_volume(Volume { created_ms: state.clock_ms(), displaced_from, ..volume });
     }
 }
 
@@ -214,6 +217,8 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     // If the workload asks for replicas, the old primary becomes the replica, and is in sync.
     // Otherwise the replica existed only for this move, and the old primary is given up.
     let wants_replicas = group.policy().is_some();
+    let displaced_from =
+        if group.destination().is_none() { displaced_from(state, &group) } else { None };
     for mut volume in group.to_vec() {
         let Some(replica) = volume.replica.take() else { continue };
         state.info(&volume.id, "Migrated", format!("from {} to {}", volume.node, replica.node));
@@ -228,6 +233,7 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
             node: replica.node,
             dir: replica.dir,
             destination: None,
+            displaced_from: displaced_from.clone(),
             ..volume
         });
     }

@@ -160,6 +160,7 @@ pub(super) fn remove(state: &mut State, name: &WorkloadName) -> OpResult {
         return Err(stale_assumption(format!("workload {name} is deleted and has no tasks")));
     }
 
+    super::daemons::mark_volumes_left_by(state, &old);
     state.remove_workload(name);
     forget_failed(state, name);
     if old.discards_volumes {

@@ -149,9 +149,10 @@ pub(crate) fn moving_to<'a>(state: &'a State, task: &Task) -> Option<&'a NodeNam
 
     let group = VolumeGroup::of_slot(state, &task.id)?;
     let node = state.node(group.destination()?)?;
-    let is_working =
-        state.is_ready(&group.first().node) && group.first().replication_error.is_none();
-    (is_working && group.may_move_to(node)).then_some(&node.name)
+    let is_working = group.first().replication_error.is_none() && group.may_move_to(node);
+    // A daemon's task can't start where the volumes are, so it would start without them.
+    let must_wait = is_working || group.awaiting_daemon_node().is_some();
+    (must_wait && state.is_ready(&group.first().node)).then_some(&node.name)
 }
 
 /// Returns how many more tasks of a job may start under its `parallelism`. `None` means no limit.

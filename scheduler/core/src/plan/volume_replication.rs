@@ -25,7 +25,11 @@ pub(super) fn plan_failovers(state: &State, plan: &mut Plan) {
         // their volumes.
         let slots = state.volumes().on_node(&node.name).filter(|volume| !volume.id.is_detached());
         for task in slots.filter_map(|volume| state.task(&volume.id.task)) {
-            if state.is_waiting(task) && state.can_fail_over(&task.id) {
+            // A daemon's task can't run on the replica's node.
+            if state.is_waiting(task)
+                && !state.is_daemon_task(task)
+                && state.can_fail_over(&task.id)
+            {
                 let op = Op::FailOver { task: task.id.clone() };
                 plan.push_for(&task.id, op, format!("{} is lost", node.name));
             }

@@ -60,6 +60,7 @@ scripts!(
     written_data,
     reboot_without_restarts,
     daemon_volumes,
+    daemon_volumes_stay,
     undo_to_volumes,
     overtaking,
     throttled_before_drain,
