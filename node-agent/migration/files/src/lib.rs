@@ -21,6 +21,7 @@ mod apply;
 mod attributes;
 mod blocks;
 mod checksums;
+mod clock_steps;
 mod content;
 mod create;
 mod error;

@@ -7,13 +7,14 @@
 //!
 //! While the container runs, the tree changes during a round. That is no error: vanished files are
 //! skipped, shrunken files are sent partially, torn reads are sent as they are, and the next round
-//! detects all of these as changed. This relies on changes updating a file's timestamps. In four
+//! detects all of these as changed. This relies on changes updating a file's timestamps. In five
 //! cases a file is *unsettled*, and is reread regardless of its timestamps:
 //! - it changed within [`SETTLE_SECONDS`] before the round started: a clock tick may be 10 ms, and
 //!   a write sets the timestamps before it copies its data;
 //! - it is mapped with `MAP_SHARED` (see [`super::mapped`]);
 //! - it had I/O with `O_DIRECT` in flight;
-//! - it was sent only partially.
+//! - it was sent only partially;
+//! - the clock has been set back since it was sent.
 //!
 //! In a frozen round, any concurrent change is an error. Afterwards only CRIU is expected to change
 //! the tree: it creates links to deleted files that are still open (`link_remap`), which updates
@@ -30,6 +31,7 @@ use std::path::Path;
 use dray_linux::inodes::FIRST_CONTAINER_INODE;
 use nix::time::{ClockId, clock_gettime};
 
+use crate::clock_steps::{ClockSteps, boot_time_ms};
 use crate::error::TreeSendError;
 use crate::frame::FrameWriter;
 use crate::inode_table::InodeTable;
@@ -65,6 +67,7 @@ pub struct TreeSender {
     root: TreeRoot,
     tree: TreeModel,
     stamps: Stamps,
+    clock_steps: ClockSteps,
     /// `None` if the files needn't keep their inode numbers.
     reservations: Option<Reservations>,
     /// Set for a writable layer.
@@ -103,6 +106,7 @@ impl TreeSender {
             root,
             tree: TreeModel::default(),
             stamps: Stamps::new(),
+            clock_steps: ClockSteps::default(),
             reservations: None,
             table: None,
             scans: 0,
@@ -277,6 +281,12 @@ impl TreeSender {
     }
 
     fn scan(&mut self, state: TreeState, mapped: &MappedFiles) -> Result<RoundPlan, TreeSendError> {
+        if self.clock_steps.was_set_back(boot_time_ms()?) {
+            for stamp in self.stamps.values_mut() {
+                stamp.settled = false;
+            }
+        }
+
         let suspects = self
             .table
             .as_ref()
@@ -329,4 +339,26 @@ impl TreeSender {
 /// timestamps.
 fn now() -> Result<i64, TreeSendError> {
     Ok(clock_gettime(ClockId::CLOCK_REALTIME_COARSE).map_err(TreeSendError::Clock)?.tv_sec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_reread_after_the_clock_is_set_back() {
+        let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+        std::fs::write(dir.path().join("file"), "content").unwrap();
+        let mut sender = TreeSender::open(dir.path()).unwrap();
+        sender.send(io::sink(), TreeState::Live, &[]).unwrap();
+        for stamp in sender.stamps.values_mut() {
+            stamp.settled = true;
+        }
+        assert_eq!(sender.pending().unwrap().read_bytes, 0);
+
+        // The clock was a minute ahead until now.
+        sender.clock_steps.was_set_back(boot_time_ms().unwrap() + 60_000);
+
+        assert!(sender.pending().unwrap().read_bytes > 0);
+    }
 }
