@@ -21,6 +21,12 @@ pub(crate) fn is_semaphore(pid: i32, fd: i32, fdinfo: &str) -> io::Result<bool> 
     }
 }
 
+/// Returns whether the descriptor with this fdinfo is a Unix socket with such an eventfd in its queue.
+pub(crate) fn has_unread_semaphore(pid: i32, fd: i32, fdinfo: &str) -> io::Result<bool> {
+    let has_files = fdinfo.contains("scm_fds:") && Fields::of(fdinfo).get("scm_fds") != "0";
+    Ok(has_files && KernelThread::get(pid)?.has_unread_semaphore(fd)?)
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsRawFd;

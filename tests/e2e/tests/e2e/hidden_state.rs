@@ -294,3 +294,27 @@ fn tcp_md5_keys_block() -> Result<()> {
         wait_for_step(cluster, "closed")
     })
 }
+
+#[test]
+fn reuseport_program_and_unread_semaphore_block() -> Result<()> {
+    with_script("unreadable", include_str!("hidden_state/unreadable.py"), |cluster| {
+        expect_blocker(cluster, "has a BPF program for SO_REUSEPORT")?;
+        wait_for_step(cluster, "counter")?;
+
+        // The semaphore is sent after the preflight checks.
+        let home = cluster.task(TASK)?.node;
+        let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let migration = cluster.migrate(TASK, &cluster.other_node(&home)?)?;
+        pause.wait_reached()?;
+        resume(cluster)?;
+        wait_for_step(cluster, "semaphore")?;
+        drop(pause);
+        let ended = cluster.wait_for_migration(&migration)?;
+        ensure!(
+            ended.failure.contains("semaphore") || ended.failure.contains("SEMAPHORE"),
+            "{ended:?}"
+        );
+
+        expect_blocker(cluster, "has an unread eventfd with EFD_SEMAPHORE")
+    })
+}

@@ -53,7 +53,8 @@ fn wait_for_requests(pid: i32, deadline: Instant) -> io::Result<Option<ProcessCo
 /// Returns the blockers of a running process that only the kernel's own structs show.
 ///
 /// Reading a struct fails if the process frees it meanwhile, so a failed read counts as no blocker.
-/// All conditions but the TCP keys are checked again during the freeze.
+/// All conditions but the TCP keys and the programs for `SO_REUSEPORT` are checked again during the
+/// freeze.
 pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
     let Ok(Some(main_thread)) = KernelThread::find(process.pid) else { return Vec::new() };
 
@@ -72,6 +73,16 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
             && main_thread.has_tcp_keys(descriptor.fd).unwrap_or(false)
         {
             conditions.push(ProcessCondition::TcpKeys(descriptor.fd));
+        }
+
+        if descriptor.link.starts_with("socket:")
+            && main_thread.has_reuseport_program(descriptor.fd).unwrap_or(false)
+        {
+            conditions.push(ProcessCondition::ReuseportProgram(descriptor.fd));
+        }
+
+        if is_unix && main_thread.has_unread_semaphore(descriptor.fd).unwrap_or(false) {
+            conditions.push(ProcessCondition::UnreadSemaphore(descriptor.fd));
         }
 
         if descriptor.is_partly_read {

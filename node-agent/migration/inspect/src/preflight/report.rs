@@ -338,7 +338,8 @@ impl Blocker {
     pub fn timeout(&self) -> Option<Duration> {
         use ProcessCondition::{
             AioPoll, ClosedSender, DeferredHandshake, EmptyDatagram, LinkableFile, LockFile,
-            NoDescriptors, PartlyRead, QueuedSignals, SharedMemory, ZombiesInChroot,
+            NoDescriptors, PartlyRead, QueuedSignals, SharedMemory, UnreadSemaphore,
+            ZombiesInChroot,
         };
 
         match self {
@@ -348,7 +349,7 @@ impl Blocker {
                 NoDescriptors(_) => Some(LOGIN_TIMEOUT),
                 DeferredHandshake(_) | ClosedSender(_) => Some(DEFERRED_HANDSHAKE_TIMEOUT),
                 SharedMemory | QueuedSignals(_) | ZombiesInChroot | PartlyRead(_) | AioPoll
-                | EmptyDatagram(_) | LinkableFile(_) | LockFile(_) => {
+                | EmptyDatagram(_) | LinkableFile(_) | LockFile(_) | UnreadSemaphore(_) => {
                     Some(TRANSIENT_BLOCKER_TIMEOUT)
                 }
                 _ => None,

@@ -4,12 +4,13 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::OnceLock;
 
+use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{Mode, OFlags, open};
 
 use super::KernelThread;
 use super::memory::{Address, POINTER_BYTES, cached};
 
-/// How many datagrams of a socket are searched for an empty one. Twice the 512 that systemd sets
+/// How many datagrams of a socket are searched. Twice the 512 that systemd sets
 /// `net.unix.max_dgram_qlen` to.
 const SEARCHED_DATAGRAMS_MAX: usize = 1024;
 /// `TCP_LISTEN`, which Unix sockets use too.
@@ -86,6 +87,40 @@ impl KernelThread {
         Ok(false)
     }
 
+    /// Returns whether a BPF program distributes packets among the sockets that share this one's
+    /// port (`SO_ATTACH_REUSEPORT_CBPF` or `_EBPF`).
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read. `fd` isn't checked: unless it
+    /// is an open socket, the result is an error or meaningless.
+    pub fn has_reuseport_program(self, fd: i32) -> io::Result<bool> {
+        let group = self.socket(fd)?.follow("sock", "sk_reuseport_cb")?;
+        Ok(!group.is_null() && !group.follow("sock_reuseport", "prog")?.is_null())
+    }
+
+    /// Returns whether one of the first unread messages of a Unix socket carries an eventfd that was
+    /// created with `EFD_SEMAPHORE`.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read. `fd` isn't checked: unless it
+    /// is an open Unix socket, the result is an error or meaningless.
+    pub fn has_unread_semaphore(self, fd: i32) -> io::Result<bool> {
+        let queue = self.socket(fd)?.member("sock", "sk_receive_queue")?;
+        let mut message = queue.follow("sk_buff_head", "next")?;
+        for _ in 0..SEARCHED_DATAGRAMS_MAX {
+            if message == queue {
+                break;
+            }
+            let files = message.member("sk_buff", "cb")?.follow("unix_skb_parms", "fp")?;
+            if !files.is_null() && contains_semaphore(files)? {
+                return Ok(true);
+            }
+            message = message.follow("sk_buff", "next")?;
+        }
+
+        Ok(false)
+    }
+
     /// Returns whether a TCP socket has urgent data that its peer hasn't acknowledged.
     ///
     /// # Errors
@@ -115,9 +150,7 @@ impl KernelThread {
     /// Fails if the kernel lacks a member, or a struct can't be read. `fd` isn't checked: unless it
     /// is an open eventfd, the result is an error or meaningless.
     pub fn is_semaphore(self, fd: i32) -> io::Result<bool> {
-        let context = self.file(fd)?.follow("file", "private_data")?;
-        let flags = context.member("eventfd_ctx", "flags")?.read_u32()?;
-        Ok(flags & libc::EFD_SEMAPHORE.cast_unsigned() != 0)
+        is_semaphore(self.file(fd)?)
     }
 
     /// Returns whether any process has a read or write with `O_DIRECT` in flight on a file.
@@ -157,6 +190,35 @@ impl KernelThread {
             .plus(u64::from(fd.cast_unsigned()) * POINTER_BYTES)
             .read_pointer()
     }
+}
+
+/// Searches a `struct scm_fp_list`.
+fn contains_semaphore(files: Address) -> io::Result<bool> {
+    static OPERATIONS: OnceLock<Address> = OnceLock::new();
+    let of_eventfd = *cached(&OPERATIONS, eventfd_operations)?;
+
+    // A message has at most 253 files (`SCM_MAX_FD`).
+    let [count] = files.member("scm_fp_list", "count")?.read()?;
+    for index in 0..u64::from(count) {
+        let file = files.member("scm_fp_list", "fp")?.plus(index * POINTER_BYTES).read_pointer()?;
+        if file.follow("file", "f_op")? == of_eventfd && is_semaphore(file)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Takes the `struct file` of an eventfd.
+fn is_semaphore(file: Address) -> io::Result<bool> {
+    let flags = file.follow("file", "private_data")?.member("eventfd_ctx", "flags")?.read_u32()?;
+    Ok(flags & libc::EFD_SEMAPHORE.cast_unsigned() != 0)
+}
+
+/// Finds the `f_op` that all eventfds share.
+fn eventfd_operations() -> io::Result<Address> {
+    let sample = eventfd(0, EventfdFlags::CLOEXEC)?;
+    let own = KernelThread::get(std::process::id().cast_signed())?;
+    own.file(sample.as_raw_fd())?.follow("file", "f_op")
 }
 
 /// Finds `I_LINKABLE`, whose value depends on the kernel's version, by comparing two new files.

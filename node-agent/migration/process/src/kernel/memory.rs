@@ -12,9 +12,10 @@ pub(super) const POINTER_BYTES: u64 = 8;
 /// their layouts, so there are fewer than of `KernelStruct`, and without nested members.
 const STRUCTS: &str = "\
     bpf_array bpf_iter_seq_task_common eventfd_ctx fdtable file files_struct inode kioctx \
-    kioctx_table mm_context_t mm_struct percpu_ref percpu_ref_data pt_regs restart_block sem_undo \
-    sem_undo_list sighand_struct signal_struct sigpending sk_buff sk_buff_head sock sock_common \
-    socket sysv_sem task_io_accounting task_struct tcp_sock thread_struct vdso_image";
+    kioctx_table mm_context_t mm_struct percpu_ref percpu_ref_data pt_regs restart_block \
+    scm_fp_list sem_undo sem_undo_list sighand_struct signal_struct sigpending sk_buff \
+    sk_buff_head sock sock_common sock_reuseport socket sysv_sem task_io_accounting task_struct \
+    tcp_sock thread_struct unix_skb_parms vdso_image";
 
 /// An address in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -114,4 +114,16 @@ pub enum ProcessCondition {
          FileLock), or restart the task instead"
     )]
     LockFile(PathBuf),
+    /// CRIU would restore this socket without its program, so packets would reach other sockets.
+    #[error(
+        "has a BPF program for SO_REUSEPORT (fd {0}), which would be lost: disable it in the \
+         application (for nginx: quic_bpf off), or restart the task instead"
+    )]
+    ReuseportProgram(i32),
+    /// CRIU would restore an eventfd in this socket's queue without `EFD_SEMAPHORE`.
+    #[error(
+        "has an unread eventfd with EFD_SEMAPHORE in a Unix socket (fd {0}), which would lose that \
+         flag: have the application receive and close it"
+    )]
+    UnreadSemaphore(i32),
 }

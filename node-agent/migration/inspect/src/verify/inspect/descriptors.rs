@@ -69,7 +69,9 @@ pub(super) fn record(
             record_flags(subject, flags, into);
         }
         record_fdinfo(subject, &info, into);
-        if eventfd::is_semaphore(process.pid, fd, &info)? {
+        if eventfd::is_semaphore(process.pid, fd, &info)?
+            || eventfd::has_unread_semaphore(process.pid, fd, &info)?
+        {
             into.record(Row::Events, subject, Property::Kernel(eventfd::SEMAPHORE_FIELD), 1);
         }
 
