@@ -14,6 +14,7 @@ readonly running_packages=(
 # Build: Rust's linker, C dependencies and protobuf; the compiler of the BPF programs, and what libbpf needs.
 # passt connects local clusters to the host; the tests use WireGuard.
 readonly building_packages=(
+    btrfs-progs
     gcc libc6-dev protobuf-compiler git
     clang libelf-dev zlib1g-dev make pkgconf
     passt wireguard-tools wireguard-go

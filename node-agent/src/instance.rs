@@ -38,9 +38,10 @@ pub(crate) use registry::InstanceMap;
 pub(crate) use shim::{live_container, reconnect_to_shim, runtime_id};
 pub(crate) use trees::{archive_of, disk_bytes, trees, upper_dir, writable_dir, writable_layer};
 pub(crate) use volumes::fill::fill_volumes;
+pub(crate) use volumes::space::{allocate_copy, spare_bytes, thick_bytes};
 pub(crate) use volumes::{
     LocalVolume, VolumeContents, attach_volume, close_volumes, close_volumes_except,
-    complete_imports, discard, grow_mounted_volumes, local_volume, lost_writes, may_warm_up,
-    mount_used_volumes, notices_opens, open_volumes, stored_volumes, sweep_imports, thaw_all,
-    volume_dir, volumes,
+    complete_imports, discard, explain_mount_failure, grow_mounted_volumes, local_volume,
+    lost_writes, may_warm_up, mount_used_volumes, notices_opens, open_volumes, stored_volumes,
+    sweep_imports, thaw_all, volume_dir, volumes,
 };

@@ -122,7 +122,7 @@ impl Machine {
             cgroups,
             images: ImageStore::open(config.data_dir.join("images"))
                 .context("failed to open the image store")?
-                .with_reserve(limits.reserve.bytes),
+                .with_reserve(&limits.reserve),
             limits,
             criu,
             volume_links: VolumeLinks::default(),

@@ -9,7 +9,7 @@ use crate::VolumeRoundStats;
 use crate::baseline::BaselineReader;
 use crate::blocks::BlockSet;
 use crate::error::{VolumeIoError, failed};
-use crate::image_reader::{ImageReader, open};
+use crate::image_reader::{ImageReader, drop_page_cache, open};
 use crate::source::SendError;
 use crate::stream::{RecordWriter, StreamRecord};
 
@@ -31,6 +31,8 @@ impl ImageAtRest {
     pub fn open(path: &Path) -> Result<Self, SendError> {
         let modified = modified(path)?;
         let (image, size_bytes) = open(path)?;
+        // Unwritten blocks look like data while they are in the page cache.
+        drop_page_cache(&image, path)?;
         Ok(Self {
             path: path.to_owned(),
             image,

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -86,6 +87,11 @@ impl<'a> Extents<'a> {
         // The underlying file system may have smaller blocks than the volume.
         Ok(start / BLOCK_BYTES * BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES))
     }
+}
+
+/// Whether all blocks of an image are allocated, including those of its holes.
+pub(crate) fn is_thick(image: &File) -> bool {
+    image.metadata().is_ok_and(|image| image.blocks() * 512 >= image.len().max(1))
 }
 
 /// Returns the leading part of the byte range `run` that is either all data or all hole. `content`

@@ -15,8 +15,9 @@ use thiserror::Error;
 
 use crate::blocks::BLOCK_BYTES;
 use crate::error::{VolumeIoError, failed};
+use crate::host_filesystem::disable_copy_on_write;
 use crate::loop_device::LoopDevice;
-use crate::mount::{FilesystemUsage, MountError, Provisioning, mount_detached};
+use crate::mount::{FilesystemUsage, MountError, mount_detached};
 use crate::sys;
 
 /// Minimum volume size, at which the ext4 journal still leaves space for files.
@@ -262,7 +263,7 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
 fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     // If the volume is mounted, this is one more mount of the same file system, which keeps its
     // options.
-    let volume = mount_detached(device, image, Provisioning::Thin)?;
+    let volume = mount_detached(device, image)?;
     let root = openat(&volume, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let root = File::from(root.map_err(failed("open the root directory of", image))?);
     match sys::resize_ext4(&root, size_bytes / BLOCK_BYTES) {
@@ -278,6 +279,7 @@ pub(crate) fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, V
 
     let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
     let file = open.map_err(failed("create", path))?;
+    disable_copy_on_write(&file);
     file.set_len(size_bytes).map_err(failed("extend", path))?;
 
     Ok(file)
@@ -333,7 +335,7 @@ pub(crate) fn mke2fs(image: &Path, arguments: &[&str]) -> Result<(), CreateError
 
 /// Returns the ext4 journal size for a volume, in MiB. It is kept small, because the whole journal
 /// is eventually written, so all of it is copied in a migration.
-fn journal_mib(size_bytes: u64) -> u64 {
+pub(crate) fn journal_mib(size_bytes: u64) -> u64 {
     (size_bytes >> 25).clamp(4, 64)
 }
 
@@ -349,7 +351,7 @@ pub(crate) fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<()
 /// Makes the volume's root directory writable by every user of a container.
 fn make_root_writable(image: &Path) -> Result<(), CreateError> {
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
-    let root = mount_detached(&device, image, Provisioning::Thin)?;
+    let root = mount_detached(&device, image)?;
     remove_lost_and_found(&root, image)?;
     chmodat(&root, ".", Mode::from_raw_mode(0o777), AtFlags::empty())
         .map_err(failed("chmod the root directory of", image))?;

@@ -42,6 +42,10 @@ pub(crate) struct ImageReader<'a> {
 
 impl<'a> ImageReader<'a> {
     pub(crate) fn new(image: &'a File, path: &'a Path, size_bytes: u64) -> Self {
+        // The kernel's own readahead would cache allocated but unwritten blocks, which then look
+        // like data, and so on to the end of the image. The advice can't fail for a regular file.
+        let _ = fadvise(image, 0, None, Advice::Random);
+
         let extents = Extents::new(image, size_bytes);
         let ahead = VecDeque::new();
         Self {

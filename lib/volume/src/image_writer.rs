@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FallocateFlags, fallocate};
-
+use crate::allocation::erase;
 use crate::blocks::{BLOCK_BYTES, BlockSet};
 use crate::error::{VolumeIoError, failed};
+use crate::host_filesystem::disable_copy_on_write;
 use crate::image_reader::drop_page_cache;
 use crate::stream::StreamRecord;
 
@@ -30,7 +30,9 @@ impl ImageWriter {
     pub(crate) fn create(path: &Path) -> Result<Self, VolumeIoError> {
         let open =
             OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
-        Ok(Self::new(path, open.map_err(failed("create", path))?, 0))
+        let image = open.map_err(failed("create", path))?;
+        disable_copy_on_write(&image);
+        Ok(Self::new(path, image, 0))
     }
 
     /// Opens a volume's existing disk image for writing.
@@ -82,8 +84,7 @@ impl ImageWriter {
             self.image.write_all_at(data, offset).map_err(failed("write to", &self.path))?;
             self.cached += data.len() as u64;
         } else if let StreamRecord::Hole { offset, bytes } = record {
-            let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            fallocate(&self.image, mode, offset, bytes)
+            erase(&self.image, offset..offset + bytes)
                 .map_err(failed("punch a hole in", &self.path))?;
         }
 

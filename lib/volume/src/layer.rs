@@ -218,7 +218,8 @@ impl LayerDisk {
         let usage = usage(&self.image(), &self.files())?;
         if usage.disk_bytes > usage.used_bytes + PREALLOCATED_BYTES_MAX {
             let (root, _) = open_volume(&self.files())?;
-            sys::trim(&root, PREALLOCATED_BYTES_MAX).map_err(failed("trim", &self.dir))?;
+            sys::trim(&root, PREALLOCATED_BYTES_MAX..u64::MAX)
+                .map_err(failed("trim", &self.dir))?;
         }
         Ok(())
     }

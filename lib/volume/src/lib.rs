@@ -1,7 +1,7 @@
 //! Container volumes: dedicated file systems that can be copied to another node while they are
 //! being written to.
 //!
-//! A volume is an ext4 file system in an *image*, a sparse file on the node's disk that is mounted
+//! A volume is an ext4 file system in an *image*, a file on the node's disk that is mounted
 //! through a loop device. This crate creates, mounts and grows volumes, and copies them between
 //! nodes. It knows nothing about containers or clusters. It requires root, Linux 6.1 and e2fsprogs,
 //! and all of its functions block. The layers of a container's root are such images too
@@ -34,6 +34,7 @@
 //! don't validate the file system in it, which the target's kernel later mounts. Accept volumes
 //! only from nodes that are trusted to run code as root on this one.
 
+mod allocation;
 mod at_rest;
 mod baseline;
 mod blocks;
@@ -42,6 +43,7 @@ mod counters;
 mod error;
 mod extents;
 mod health;
+mod host_filesystem;
 mod image;
 mod image_reader;
 mod image_writer;
@@ -63,11 +65,13 @@ mod trace;
 mod tracker;
 mod undo;
 
+pub use allocation::{allocate, data_bytes, keep_thick, limit, make_thin, trim};
 pub use at_rest::ImageAtRest;
 pub use baseline::compared_bytes;
 pub use counters::Sectors;
 pub use error::VolumeIoError;
 pub use health::has_lost_writes;
+pub use host_filesystem::{MissingFeature, find_missing_feature};
 pub use image::{
     CreateError, GrowError, SIZE_BYTES_MIN, create, grow, is_volume, needs_to_grow, sync_parent,
     usage_at_rest,
@@ -76,8 +80,8 @@ pub use layer::LayerDisk;
 pub use link::{LinkId, ReplicaLink};
 pub use loop_device::{AttachError, CHOSEN_MINORS, LoopDevice};
 pub use mount::{
-    FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount,
-    mount_device, sync, thaw, unmount, usage,
+    FilesystemUsage, LOOP_MAJOR, MountError, VolumeFreezeGuard, freeze, mount, mount_device, sync,
+    thaw, unmount, usage,
 };
 pub use offline_resize::{grow_unmounted, has_unfinished_resize, repair_unfinished_resize};
 pub use page_cache::{CachedFiles, list_cached, read_into_cache};

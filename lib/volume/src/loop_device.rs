@@ -26,6 +26,7 @@ use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::error::{VolumeIoError, failed};
+use crate::host_filesystem::allows_direct_io;
 use crate::sys;
 
 /// The minor numbers that are set aside for volumes. The kernel counts from zero, and has 20 bits.
@@ -166,6 +167,22 @@ impl LoopDevice {
         Ok(None)
     }
 
+    /// Ends the direct I/O of the device of `image`, if the image's file system doesn't allow it.
+    /// Release 1.0 has attached all devices with direct I/O.
+    ///
+    /// # Errors
+    /// As for [`Self::find`], and if the kernel refuses the change.
+    pub fn stop_unsafe_direct_io(image: &Path) -> Result<(), VolumeIoError> {
+        let file = File::open(image).map_err(failed("open", image))?;
+        if !allows_direct_io(&file)
+            && let Some(device) = Self::find(image)?
+        {
+            sys::stop_direct_io(&device.file)
+                .map_err(failed("stop direct I/O on", &device.path))?;
+        }
+        Ok(())
+    }
+
     /// Attaches an image that has no loop device to any free one.
     pub(crate) fn attach(image: &Path) -> Result<Self, AttachError> {
         let control = open_control()?;
@@ -199,7 +216,7 @@ impl LoopDevice {
         let file = options.open(image).map_err(failed("open", image))?;
         let Some(device) = Self::open(index, &options)? else { return Ok(None) };
 
-        match sys::attach(&device.file, &file) {
+        match sys::attach(&device.file, &file, allows_direct_io(&file)) {
             Ok(()) => Ok(Some(device)),
             Err(Errno::BUSY | Errno::NXIO) => Ok(None),
             Err(cause) => Err(failed("attach a loop device to", image)(cause).into()),

@@ -17,8 +17,8 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::fs::{
-    AtFlags, FallocateFlags, Mode, OFlags, StatVfsMountFlags, StatxAttributes, StatxFlags,
-    fallocate, fstatvfs, makedev, statx, syncfs,
+    AtFlags, Mode, OFlags, StatVfsMountFlags, StatxAttributes, StatxFlags, fstatvfs, makedev,
+    statx, syncfs,
 };
 use rustix::io::Errno;
 use rustix::mount::{
@@ -28,6 +28,7 @@ use rustix::mount::{
 use thiserror::Error;
 
 use crate::error::{VolumeIoError, failed};
+use crate::extents::is_thick;
 use crate::loop_device::{AttachError, LoopDevice};
 use crate::sys;
 
@@ -52,6 +53,9 @@ pub enum MountError {
     /// The volume's disk image contains no mountable ext4 file system.
     #[error("the file system in {image} is corrupt; check it with `e2fsck -f {image}`")]
     Corrupt { image: PathBuf },
+    /// A program such as `e2fsck` has the volume's disk image open for writing.
+    #[error("another program is writing to {image}")]
+    OpenElsewhere { image: PathBuf },
     #[error("another file system is already mounted at {dir}; unmount it first")]
     Occupied { dir: PathBuf },
     #[error("no volume is mounted at {dir}")]
@@ -61,55 +65,6 @@ pub enum MountError {
     /// A system call failed.
     #[error(transparent)]
     Failed(#[from] VolumeIoError),
-}
-
-/// Whether disk space for a volume's image file is allocated on demand (thin) or up front (thick).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Provisioning {
-    /// Blocks are allocated when they are written and released when their file is deleted. Writes
-    /// fail while the node's disk is full.
-    Thin,
-    /// The volume's image file is fully allocated when it is mounted, so a full disk doesn't affect
-    /// the volume.
-    Thick {
-        /// Space that must remain free on the node's disk after the volume is fully allocated.
-        reserve_bytes: u64,
-    },
-}
-
-impl Provisioning {
-    /// With thick provisioning, allocates disk space for the first `size_bytes` of a volume's image
-    /// file, without changing its length or contents. Does nothing with thin provisioning.
-    ///
-    /// # Errors
-    /// Fails if the disk has too little free space, or its file system doesn't support
-    /// fallocate(2).
-    pub fn allocate(self, image: &Path, size_bytes: u64) -> Result<(), VolumeIoError> {
-        let Self::Thick { reserve_bytes } = self else { return Ok(()) };
-        let file = File::options().write(true).open(image).map_err(failed("open", image))?;
-        // Check the free space first, because a failed fallocate keeps what it has allocated.
-        let disk = fstatvfs(&file).map_err(failed("query the free disk space for", image))?;
-        // stat(2) counts in units of 512 bytes.
-        let allocated =
-            rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
-        let needed = size_bytes.saturating_sub(allocated);
-        let free = (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes);
-
-        if needed > free {
-            let missing_mib = (needed - free).div_ceil(1 << 20);
-            let text = format!(
-                "not enough disk space ({missing_mib} MiB more needed); free up space, or disable \
-                 `limits.thick_volumes`"
-            );
-            return Err(failed("preallocate", image)(io::Error::new(
-                io::ErrorKind::StorageFull,
-                text,
-            )));
-        }
-
-        fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes)
-            .map_err(failed("preallocate", image))
-    }
 }
 
 /// Space and inode usage of a volume.
@@ -133,20 +88,15 @@ pub struct FilesystemUsage {
 /// Fails if the kernel lacks loop devices or ext4, the image is corrupt, or `dir` is missing or has
 /// another file system mounted.
 pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
-    mount_device(&LoopDevice::ensure(image)?, Provisioning::Thin, image, dir)
+    mount_device(&LoopDevice::ensure(image)?, image, dir)
 }
 
 /// Like [`mount`], for an image that is already attached to `device`. The image's size and contents
 /// may have changed since it was attached.
 ///
 /// # Errors
-/// As for [`mount`], and if the disk has too little free space for a thick image.
-pub fn mount_device(
-    device: &LoopDevice,
-    provisioning: Provisioning,
-    image: &Path,
-    dir: &Path,
-) -> Result<(), MountError> {
+/// As for [`mount`].
+pub fn mount_device(device: &LoopDevice, image: &Path, dir: &Path) -> Result<(), MountError> {
     let directory = File::open(dir).map_err(failed("open", dir))?;
     match mounted_device(&directory).map_err(failed("stat", dir))? {
         Some(number) if number == device.number => return Ok(()),
@@ -154,12 +104,11 @@ pub fn mount_device(
         None => {}
     }
 
-    provisioning.allocate(image, image.metadata().map_err(failed("stat", image))?.len())?;
     // The device still has the size and the cached blocks from when it was attached.
     device.refresh_capacity()?;
     device.drop_cache()?;
 
-    let volume = mount_detached(device, image, provisioning)?;
+    let volume = mount_detached(device, image)?;
     move_mount(
         &volume,
         "",
@@ -383,14 +332,11 @@ fn mounted_device(directory: &File) -> io::Result<Option<u64>> {
 
 /// Creates a detached mount of the volume on `device`, which is backed by `image`.
 ///
-/// `discard` punches holes into the image for deleted data. `noinit_itable` avoids writing zeroes
+/// `discard` punches holes into a thin image for deleted data. `noinit_itable` avoids writing zeroes
 /// to a sparse image.
-pub(crate) fn mount_detached(
-    device: &LoopDevice,
-    image: &Path,
-    provisioning: Provisioning,
-) -> Result<OwnedFd, MountError> {
-    let discard = if provisioning == Provisioning::Thin { "discard" } else { "nodiscard" };
+pub(crate) fn mount_detached(device: &LoopDevice, image: &Path) -> Result<OwnedFd, MountError> {
+    let file = File::open(image).map_err(failed("open", image))?;
+    let discard = if is_thick(&file) { "nodiscard" } else { "discard" };
     detached_ext4(device, image, &[(discard, None), ("noinit_itable", None)])
 }
 

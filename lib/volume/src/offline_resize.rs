@@ -15,13 +15,13 @@ use crate::image::{
     GrowError, read_superblock, remove_growth_marker, remove_lost_and_found, sync_parent,
 };
 use crate::loop_device::{self, LoopDevice};
-use crate::mount::{MountError, Provisioning, mount_detached};
+use crate::mount::{MountError, mount_detached};
 
 /// The exit code with which e2fsck says that it has fixed all errors.
 const ERRORS_FIXED: i32 = 1;
 
 /// The free space below which a disk counts as full. A repair writes a few blocks at a time.
-const FULL_DISK_BYTES: u64 = 1 << 20;
+pub(crate) const FULL_DISK_BYTES: u64 = 1 << 20;
 
 /// Grows an unmounted volume. This works on every kernel but is slower, because the whole file
 /// system is checked first.
@@ -72,7 +72,7 @@ fn marker_of(image: &Path) -> PathBuf {
 
 fn clean_up_after_e2fsck(image: &Path) -> Result<(), GrowError> {
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
-    Ok(remove_lost_and_found(&mount_detached(&device, image, Provisioning::Thin)?, image)?)
+    Ok(remove_lost_and_found(&mount_detached(&device, image)?, image)?)
 }
 
 /// An image that nobody can mount while this value lives, or a tool that it has started.

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
+use crate::allocation::allocate;
 use crate::blocks::{BLOCK_BYTES, BlockSet};
 use crate::error::{VolumeIoError, failed};
 use crate::image::remove_if_present;
@@ -124,6 +125,19 @@ impl LocalReplica {
             Self { files, max_bytes, has_snapshot, link, session: None, is_paced: false };
         replica.reset()?;
         Ok(replica)
+    }
+
+    /// Makes the replica's image thick, as [`allocate`] does.
+    ///
+    /// # Errors
+    /// As for [`allocate`]. The replica stays usable.
+    pub fn allocate(&self, size_bytes: u64, spare_bytes: u64) -> Result<(), VolumeIoError> {
+        let was_modified = self.is_modified_by_others();
+        let allocated = allocate(self.path(), size_bytes, spare_bytes);
+        if !was_modified {
+            self.restamp();
+        }
+        allocated
     }
 
     /// Treats the image as a mere base for the next snapshot, which then needs no undo log.

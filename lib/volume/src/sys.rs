@@ -37,6 +37,7 @@ struct LoopConfig {
 
 const LOOP_GET_STATUS64: u32 = 0x4C05;
 const LOOP_SET_CAPACITY: u32 = 0x4C07;
+const LOOP_SET_DIRECT_IO: u32 = 0x4C08;
 const LOOP_CONFIGURE: u32 = 0x4C0A;
 const LOOP_CTL_ADD: u32 = 0x4C80;
 const LOOP_CTL_REMOVE: u32 = 0x4C81;
@@ -50,17 +51,31 @@ const DIRECT_IO: u32 = 16;
 /// supports direct I/O.
 const DEVICE_BLOCK_BYTES: u32 = 4096;
 
-/// Takes a write lease, which the kernel grants only if the file isn't open elsewhere (fcntl(2)).
+/// Takes a write lease, which the kernel grants only if the file isn't open elsewhere.
 pub(crate) fn is_only_opener(file: &File) -> bool {
+    try_lease(file, libc::F_WRLCK).is_ok()
+}
+
+/// Takes a read lease, which the kernel refuses while the file is open for writing. `file` itself
+/// must be read-only.
+pub(crate) fn has_writers(file: &File) -> bool {
+    try_lease(file, libc::F_RDLCK).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+/// Takes a lease and releases it (fcntl(2)).
+fn try_lease(file: &File, kind: c_int) -> io::Result<()> {
     const F_SETSIG: c_int = 10;
 
-    // SAFETY: both commands take an integer.
-    let fcntl =
-        |command, argument: c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } == 0;
-    // A broken lease would otherwise send SIGIO, which is fatal.
-    fcntl(F_SETSIG, libc::SIGURG)
-        && fcntl(libc::F_SETLEASE, libc::F_WRLCK)
-        && fcntl(libc::F_SETLEASE, libc::F_UNLCK)
+    // A broken lease would send SIGIO by default, which is fatal.
+    for (command, argument) in
+        [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, kind), (libc::F_SETLEASE, libc::F_UNLCK)]
+    {
+        // SAFETY: both commands take an integer.
+        if unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
 }
 
 /// Returns the number of a loop device that was free at the time of the call. The kernel creates
@@ -85,9 +100,9 @@ pub(crate) fn remove_loop_device(control: &File, number: u32) -> Result<()> {
 
 /// Attaches a disk image to a loop device. Fails with `EBUSY` if another process claimed the device
 /// first.
-pub(crate) fn attach(device: &File, image: &File) -> Result<()> {
+pub(crate) fn attach(device: &File, image: &File, uses_direct_io: bool) -> Result<()> {
     let image = u32::try_from(image.as_raw_fd()).map_err(|_| Errno::BADF)?;
-    let flags = AUTOCLEAR | DIRECT_IO;
+    let flags = if uses_direct_io { AUTOCLEAR | DIRECT_IO } else { AUTOCLEAR };
     let mut config = LoopConfig {
         image,
         block_bytes: DEVICE_BLOCK_BYTES,
@@ -125,16 +140,22 @@ pub(crate) fn set_loop_capacity(device: &File) -> Result<()> {
     unsafe { ioctl(device, LOOP_SET_CAPACITY, null_mut()) }.map(drop)
 }
 
+/// Has a loop device write through the page cache of its backing file.
+pub(crate) fn stop_direct_io(device: &File) -> Result<()> {
+    // SAFETY: LOOP_SET_DIRECT_IO takes a number, here zero, and reads no memory.
+    unsafe { ioctl(device, LOOP_SET_DIRECT_IO, null_mut()) }.map(drop)
+}
+
 /// Writes back and empties the page cache of a block device.
 pub(crate) fn flush_buffers(device: &File) -> Result<()> {
     // SAFETY: BLKFLSBUF takes no argument.
     unsafe { ioctl(device, opcode::none(0x12, 97), null_mut()) }.map(drop)
 }
 
-/// Discards the free blocks of the file system that contains `dir`, from `start_bytes` on.
-pub(crate) fn trim(dir: &File, start_bytes: u64) -> Result<()> {
+/// Discards the free blocks of the file system that contains `dir`, within a range of bytes.
+pub(crate) fn trim(dir: &File, bytes: Range<u64>) -> Result<()> {
     // The start, the length, and the size of the smallest extent that is worth discarding.
-    let mut range = [start_bytes, u64::MAX, 0];
+    let mut range = [bytes.start, bytes.end - bytes.start, 0];
     // SAFETY: FITRIM reads and writes an `fstrim_range`, which lives through the call.
     unsafe { ioctl(dir, opcode::read_write::<[u64; 3]>(b'X', 121), (&raw mut range).cast()) }
         .map(drop)

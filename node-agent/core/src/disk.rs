@@ -1,6 +1,11 @@
-//! Decides which container to kill when the node's disk fills up. Writable layers have a size
-//! limit, but together they can exceed the disk. Volumes are not counted, because their space is
-//! reserved.
+//! Decides who gets the space of the node's disk.
+//!
+//! A volume that reserves its whole size is *thick*: the space is allocated in its image. Any other
+//! volume is *thin*, and the unallocated part of its reservation is *promised* to it. Promised space
+//! doesn't count as free anywhere in this module.
+//!
+//! Thin volumes and writable layers can together exceed the disk. Their limits therefore shrink
+//! with the free space, and a container that fills the disk is killed.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +24,48 @@ pub struct DiskUsage<Container> {
     pub written_bytes: BTreeMap<Container, u64>,
 }
 
+/// The space of a thin volume or a writable layer.
+#[derive(Debug, Clone, Copy)]
+pub struct ThinUsage {
+    /// Zero for a writable layer.
+    pub reserved_bytes: u64,
+    /// What its image occupies on the node's disk.
+    pub allocated_bytes: u64,
+    /// What its files take, including those that haven't been written to the image yet.
+    pub used_bytes: u64,
+}
+
+impl ThinUsage {
+    /// The free space that nothing else may take.
+    pub fn promised_bytes(&self) -> u64 {
+        self.reserved_bytes.saturating_sub(self.allocated_bytes)
+    }
+}
+
 impl DiskLimits {
+    /// The free space that allocating a volume must leave, so that it causes no disk pressure.
+    pub fn spare_bytes(&self) -> u64 {
+        self.reserve_bytes.saturating_add(self.reserve_bytes / 2)
+    }
+
+    /// How much a thin volume may hold. Beyond its reservation, it can cause disk pressure, which
+    /// moves tasks away, but gets no container killed.
+    pub fn volume_limit_bytes(&self, volume: ThinUsage, free_bytes: u64) -> u64 {
+        let stored_bytes = volume.used_bytes.min(volume.allocated_bytes);
+        (stored_bytes + volume.promised_bytes())
+            .saturating_add(free_bytes.saturating_sub(self.reserve_bytes / 2))
+    }
+
+    /// How much a writable layer may hold while space is promised. The limit is late enough for
+    /// [`Self::container_to_evict`] to find the container.
+    pub fn layer_limit_bytes(&self, layer: ThinUsage, free_bytes: u64) -> u64 {
+        /// Every layer has this much allocated in advance.
+        const PREALLOCATED_BYTES: u64 = 8 << 20;
+
+        let own_bytes = layer.allocated_bytes.min(layer.used_bytes + PREALLOCATED_BYTES);
+        own_bytes.saturating_add(free_bytes.saturating_sub(self.reserve_bytes / 4))
+    }
+
     /// Whether free disk space has dropped enough since the last scan to measure the containers'
     /// disk usage again.
     pub fn needs_rescan(&self, free_bytes_then: u64, free_bytes: u64) -> bool {
@@ -110,6 +156,39 @@ mod tests {
                 expected,
                 "{before} {free_bytes}"
             );
+        }
+    }
+
+    #[test]
+    fn thin_volume_keeps_its_reservation_and_leaves_the_reserve() {
+        let limits = DiskLimits { reserve_bytes: 20 };
+        for (case, allocated_bytes, used_bytes, free_bytes, expected) in [
+            ("the disk is full", 30, 30, 0, 100),
+            ("metadata counts", 30, 25, 0, 95),
+            ("unwritten files count", 30, 90, 0, 100),
+            ("it may take free space", 30, 30, 50, 140),
+            ("it has outgrown its reservation", 200, 200, 10, 200),
+        ] {
+            let volume = ThinUsage { reserved_bytes: 100, allocated_bytes, used_bytes };
+            assert_eq!(limits.volume_limit_bytes(volume, free_bytes), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn layer_gets_only_free_space() {
+        let limits = DiskLimits { reserve_bytes: 40 << 20 };
+        for (case, [allocated, used, free], expected) in [
+            ("it keeps its own", [8, 1, 0], 8),
+            ("it may take free space", [8, 1, 50], 48),
+            ("unwritten files count", [8, 45, 50], 48),
+            ("deleted files may not be overwritten", [100, 1, 0], 9),
+        ] {
+            let layer = ThinUsage {
+                reserved_bytes: 0,
+                allocated_bytes: allocated << 20,
+                used_bytes: used << 20,
+            };
+            assert_eq!(limits.layer_limit_bytes(layer, free << 20) >> 20, expected, "{case}");
         }
     }
 

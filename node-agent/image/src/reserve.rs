@@ -2,6 +2,8 @@
 
 use std::io::{self, Read};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Number of bytes read between two checks of the free disk space. Each check is a system call, and
 /// the reserve can be overrun by what these bytes unpack to.
@@ -14,17 +16,37 @@ pub struct DiskReserve {
     pub dir: PathBuf,
     /// Number of bytes to keep free.
     pub bytes: u64,
+    /// Free space that volumes have reserved, but not yet allocated. Clones share it.
+    promised_bytes: Arc<AtomicU64>,
 }
 
 impl DiskReserve {
-    /// Returns the file system's free bytes, including those that must be kept free.
+    /// Keeps `bytes` free on the file system of `dir`.
+    pub fn new(dir: PathBuf, bytes: u64) -> Self {
+        Self { dir, bytes, promised_bytes: Arc::default() }
+    }
+
+    /// Makes `bytes` of the free space count as used, instead of the previous amount.
+    pub fn promise(&self, bytes: u64) {
+        self.promised_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the amount of the last [`Self::promise`].
+    pub fn promised_bytes(&self) -> u64 {
+        self.promised_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the file system's free bytes, including those that must be kept free, but not those
+    /// that are promised.
     ///
     /// # Errors
     /// Returns the error of statvfs(3), such as `NotFound` if `dir` doesn't exist.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         // A tmpfs without a limit reports zero blocks.
-        Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+        let free_bytes =
+            if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) };
+        Ok(free_bytes.saturating_sub(self.promised_bytes()))
     }
 
     /// Checks that the free disk space is at least the amount that must be kept free.

@@ -71,7 +71,7 @@ impl ImageStore {
     /// `tmp/` can't be removed.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, StoreError> {
         let root: PathBuf = root.into();
-        let store = Self { reserve: DiskReserve { dir: root.clone(), bytes: 0 }, root };
+        let store = Self { reserve: DiskReserve::new(root.clone(), 0), root };
         for dir in [store.blobs_dir(), store.layers_dir(), store.tmp_dir()] {
             // Mode 0700, because layers contain setuid binaries that host users must not be able to
             // run.
@@ -90,10 +90,11 @@ impl ImageStore {
         Ok(store)
     }
 
-    /// Makes the container image store reject writes once less than `bytes` of disk space is free.
+    /// Makes the container image store reject writes once the disk is down to `reserve`.
     #[must_use]
-    pub fn with_reserve(mut self, bytes: u64) -> Self {
-        self.reserve.bytes = bytes;
+    pub fn with_reserve(mut self, reserve: &DiskReserve) -> Self {
+        self.reserve = reserve.clone();
+        self.reserve.dir.clone_from(&self.root);
         self
     }
 

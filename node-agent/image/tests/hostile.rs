@@ -319,7 +319,7 @@ fn writes_respect_disk_reserve() {
     let test = TestStore::new();
     let archive = small_image().oci_archive();
     let image = test.import(&archive);
-    let full = test.store.clone().with_reserve(u64::MAX);
+    let full = test.store.clone().with_reserve(&dray_image::DiskReserve::new("/".into(), u64::MAX));
     let arrived =
         full.start_ingest().expect("begin").add_blob(&image.layers[0].blob, std::iter::once(b"x"));
 

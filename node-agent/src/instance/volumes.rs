@@ -10,6 +10,7 @@
 
 mod copy;
 pub(crate) mod fill;
+pub(crate) mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -26,7 +27,7 @@ use dray_model::sandbox::IoLimits;
 use dray_model::spec::VolumeMount;
 use dray_runtime::{Mount, bind_exclusive, remove_tree};
 use dray_volume as volume;
-use dray_volume::{AttachError, GrowError, LoopDevice, MountError, Provisioning, VolumeIoError};
+use dray_volume::{AttachError, GrowError, LoopDevice, MountError, VolumeIoError};
 use rustix::fs::{major, minor, stat};
 
 use crate::machine::{Machine, any_loop_minor, private_dir};
@@ -35,17 +36,9 @@ use crate::machine::{Machine, any_loop_minor, private_dir};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LocalVolume {
     dir: PathBuf,
-    provisioning: Provisioning,
 }
 
 impl LocalVolume {
-    fn at(machine: &Machine, dir: PathBuf) -> Self {
-        let thick = Provisioning::Thick { reserve_bytes: machine.limits.reserve.bytes };
-        let provisioning =
-            if machine.config.limits.thick_volumes { thick } else { Provisioning::Thin };
-        Self { dir, provisioning }
-    }
-
     pub(crate) fn dir_name(&self) -> Option<VolumeDir> {
         volume_dir(&self.dir)
     }
@@ -90,7 +83,7 @@ impl LocalVolume {
 
     /// Mounts the volume from the loop device that its image is attached to.
     pub(crate) fn mount_on(&self, device: &LoopDevice) -> Result<(), MountError> {
-        volume::mount_device(device, self.provisioning, &self.image(), &self.mount_point())
+        volume::mount_device(device, &self.image(), &self.mount_point())
     }
 
     /// If the volume was a replica until now, completes or rolls back a replicated snapshot that
@@ -140,13 +133,6 @@ impl LocalVolume {
 
         Ok(dir.unlock().path_context("unlock", &self.dir)?)
     }
-
-    /// Mounts the volume, first creating an empty filesystem if none exists.
-    fn create_and_mount(&self, size_bytes: u64, minor: u32) -> Result<()> {
-        self.ensure_image(size_bytes)?;
-        std::fs::create_dir_all(self.mount_point()).path_context("create", self.mount_point())?;
-        Ok(self.mount(minor)?)
-    }
 }
 
 /// Attaches a volume's image to the loop device `minor`, or to another if that one is taken.
@@ -182,7 +168,7 @@ pub(crate) fn volume_dir(path: &Path) -> Option<VolumeDir> {
 
 /// Locates a volume on this node's disk.
 pub(crate) fn local_volume(machine: &Machine, dir: &VolumeDir) -> LocalVolume {
-    LocalVolume::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
+    LocalVolume { dir: machine.config.data_dir.join("volumes").join(dir.as_str()) }
 }
 
 /// File metadata of the disk image of every complete volume or volume replica on this node, by
@@ -209,7 +195,7 @@ fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
 /// The volumes that a task instance uses, by name.
 pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, LocalVolume>> {
     let volume = |(name, link): (String, PathBuf)| {
-        Ok((name, LocalVolume::at(machine, link.read_link().path_context("read link", &link)?)))
+        Ok((name, LocalVolume { dir: link.read_link().path_context("read link", &link)? }))
     };
     entries(&links_dir(machine, id))?.into_iter().map(volume).collect()
 }
@@ -294,7 +280,7 @@ pub(crate) fn mount_used_volumes(
 
         // `open_volumes` tries again, and decides whether a failure prevents the start.
         let minor = machine.loop_minor(task.devices, index);
-        if let Err(error) = mount_and_grow(&local, volume, minor) {
+        if let Err(error) = mount_and_grow(machine, &local, volume, minor) {
             tracing::debug!(instance = %id, "failed to mount volume {}: {error:#}", volume.name);
         }
     }
@@ -322,7 +308,7 @@ pub(crate) fn open_volumes(
         let local = local_volume(machine, &volume.dir);
         let opened = match contents {
             VolumeContents::Local => {
-                mount_and_grow(&local, volume, machine.loop_minor(task.devices, index))
+                mount_and_grow(machine, &local, volume, machine.loop_minor(task.devices, index))
             }
             VolumeContents::InUse if local.is_mounted() => Ok(()),
             VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
@@ -359,7 +345,12 @@ fn volume_mount(machine: &Machine, task: &TaskAssignment, wanted: &VolumeMount) 
 /// Mounts a volume, creating it if it is new, and grows it to its assigned size if possible. A
 /// previously used volume that is missing is an error and is never recreated empty. `minor` is the
 /// preferred number of its loop device.
-fn mount_and_grow(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
+fn mount_and_grow(
+    machine: &Machine,
+    local: &LocalVolume,
+    volume: &VolumeAssignment,
+    minor: u32,
+) -> Result<()> {
     local.finish_replication()?;
     ensure!(
         local.image().exists() || !volume.used,
@@ -380,27 +371,50 @@ fn mount_and_grow(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) ->
         volume::repair_unfinished_resize(&local.image())?;
     }
 
-    local.create_and_mount(volume.size_bytes, minor)?;
-    grow_before_start(local, volume, minor)
+    local.ensure_image(volume.size_bytes)?;
+    if !local.is_mounted() {
+        local.allocate_before_mount(machine, volume)?;
+    }
+
+    std::fs::create_dir_all(local.mount_point()).path_context("create", local.mount_point())?;
+    local.mount(minor).map_err(explain_mount_failure)?;
+    grow_before_start(machine, local, volume, minor)
+}
+
+/// Adds the ways out to the error for a damaged volume.
+pub(crate) fn explain_mount_failure(error: MountError) -> anyhow::Error {
+    let MountError::Corrupt { image } = error else { return error.into() };
+    anyhow::anyhow!(
+        "the volume is corrupt and doesn't mount, so it is neither replicated nor backed up; run \
+         `clusterctl volume failover` to use its replica, restore a backup, or scale the workload \
+         to 0 and run `e2fsck -f {}` on its node",
+        image.display()
+    )
 }
 
 /// Grows a mounted volume that no container uses yet. If the resize tool fails or the disk is full,
 /// the task runs with the old size, and its next start tries again.
-fn grow_before_start(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
-    match grow(local, volume.size_bytes) {
-        Ok(()) => Ok(()),
+fn grow_before_start(
+    machine: &Machine,
+    local: &LocalVolume,
+    volume: &VolumeAssignment,
+    minor: u32,
+) -> Result<()> {
+    let grown = match grow(machine, local, volume) {
         // Some kernels don't support online resizing, so resize the volume unmounted instead.
-        Err(GrowError::Refused { .. }) => match grow_unmounted(local, volume.size_bytes, minor) {
-            Ok(()) => Ok(()),
-            Err(GrowError::Tool { message, .. }) => {
-                tracing::warn!(
-                    volume = volume.name,
-                    "failed to resize volume, keeping its old size: {message}"
-                );
-                Ok(())
-            }
-            Err(error) => Err(error.into()),
-        },
+        Err(GrowError::Refused { .. }) => grow_unmounted(machine, local, volume, minor),
+        grown => grown,
+    };
+
+    match grown {
+        Ok(()) => Ok(()),
+        Err(GrowError::Tool { message, .. }) => {
+            tracing::warn!(
+                volume = volume.name,
+                "failed to resize volume, keeping its old size: {message}"
+            );
+            Ok(())
+        }
         Err(GrowError::Failed(VolumeIoError { cause, .. }))
             if cause.kind() == ErrorKind::StorageFull =>
         {
@@ -422,7 +436,7 @@ pub(crate) fn grow_mounted_volumes(
 ) -> Result<Option<String>> {
     let mut waits = None;
     for volume in volumes {
-        match grow(&local_volume(machine, &volume.dir), volume.size_bytes) {
+        match grow(machine, &local_volume(machine, &volume.dir), volume) {
             Err(error @ GrowError::Refused { .. }) => {
                 waits = Some(format!(
                     "volume {} will be resized when the task restarts: {error}",
@@ -436,22 +450,38 @@ pub(crate) fn grow_mounted_volumes(
     Ok(waits)
 }
 
-/// Grows a mounted volume to `size_bytes` if it is smaller.
-fn grow(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
+/// Grows a mounted volume to its assigned size if it is smaller.
+fn grow(
+    machine: &Machine,
+    local: &LocalVolume,
+    volume: &VolumeAssignment,
+) -> Result<(), GrowError> {
     let image = local.image();
-    if !volume::needs_to_grow(&image, size_bytes)? {
+    if !volume::needs_to_grow(&image, volume.size_bytes)? {
         return Ok(());
     }
 
-    local.provisioning.allocate(&image, size_bytes)?;
-    volume::grow(&image, size_bytes)
+    local.allocate(machine, volume.size_bytes, volume.reserved_bytes)?;
+    volume::grow(&image, volume.size_bytes)
 }
 
 /// Resizes a volume offline and remounts it. The volume's task must not be running.
-fn grow_unmounted(local: &LocalVolume, size_bytes: u64, minor: u32) -> Result<(), GrowError> {
+fn grow_unmounted(
+    machine: &Machine,
+    local: &LocalVolume,
+    volume: &VolumeAssignment,
+    minor: u32,
+) -> Result<(), GrowError> {
     volume::unmount(&local.mount_point())?;
-    let grown = volume::grow_unmounted(&local.image(), size_bytes);
+    // The refused online resize has given the new space back.
+    let allocate = || local.allocate(machine, volume.size_bytes, volume.reserved_bytes);
+    let grown = allocate()
+        .map_err(GrowError::from)
+        .and_then(|()| volume::grow_unmounted(&local.image(), volume.size_bytes));
+
     if !volume::has_unfinished_resize(&local.image()) {
+        // The tools may have made holes. If they can't be filled now, they are later.
+        let _ = allocate();
         local.mount(minor)?;
     }
     grown
@@ -468,7 +498,7 @@ fn complete_imports_in(volumes_dir: &Path) -> Result<()> {
     for (_, dir) in entries(volumes_dir)? {
         let Some(name) = volume_dir(&dir) else { continue };
         let Some(attempt) = name.import_attempt() else { continue };
-        let local = LocalVolume { dir, provisioning: Provisioning::Thin };
+        let local = LocalVolume { dir };
         attempts.entry(attempt.to_owned()).or_default().push(local);
     }
 
@@ -568,11 +598,15 @@ pub(crate) fn close_volumes_except(
     Ok(())
 }
 
-/// Thaws any volume filesystems that a previous agent process left frozen.
+/// Thaws any volume filesystems that a previous agent process left frozen, and corrects the loop
+/// devices that an earlier release has attached.
 pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
     for id in linked_instances(machine)? {
         for local in volumes(machine, &id)?.values().filter(|local| local.is_mounted()) {
             volume::thaw(&local.mount_point())?;
+            if let Err(error) = LoopDevice::stop_unsafe_direct_io(&local.image()) {
+                tracing::warn!("{:#}", anyhow::Error::from(error));
+            }
         }
     }
     Ok(())

@@ -10,12 +10,15 @@ use dray_model::MemoryBytes;
 use procfs::{Current as _, Meminfo};
 
 use super::config::Config;
+use super::format::describe_missing_feature;
 use super::kernel_files::read;
 
 /// The node's effective `[limits]`, with defaults derived from the machine's size.
 #[derive(Debug)]
 pub(crate) struct NodeLimits {
     pub(crate) reserve: DiskReserve,
+    /// Whether the disk's file system allocates space in advance. Otherwise all volumes are thin.
+    pub(crate) can_allocate: bool,
     pub(crate) image: UnpackLimits,
     /// Maximum bytes that one container may write outside its volumes.
     pub(crate) container_files_bytes: u64,
@@ -57,13 +60,21 @@ impl NodeLimits {
             UnpackLimits { max_bytes: bytes_or(configured.image, defaults.max_bytes), ..defaults };
 
         Ok(NodeLimits {
-            reserve: DiskReserve { dir: config.data_dir.clone(), bytes: disk_reserve },
+            reserve: DiskReserve::new(config.data_dir.clone(), disk_reserve),
+            can_allocate: can_allocate(&config.data_dir),
             image,
             container_files_bytes,
             memory_bytes: memory_bytes - memory_reserve,
             pids,
         })
     }
+}
+
+/// Only a data directory that release 1.0 has accepted can lack a feature.
+fn can_allocate(data_dir: &Path) -> bool {
+    let Some(missing) = dray_volume::find_missing_feature(data_dir) else { return true };
+    tracing::warn!("{}", describe_missing_feature(data_dir, missing));
+    false
 }
 
 fn bytes_or(configured: Option<MemoryBytes>, default_bytes: u64) -> u64 {

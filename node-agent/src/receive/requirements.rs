@@ -55,7 +55,8 @@ pub(crate) fn check_requirements(
         TargetCapacity::measure(needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
     // The task may not use the node's disk reserve. On the other hand, the volume blocks that this
     // node already has in replicas and bases need no new space, so they count as offered.
-    offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes)
+    let reserve = &machine.limits.reserve;
+    offer.disk_bytes = offer.disk_bytes.saturating_sub(reserve.bytes + reserve.promised_bytes())
         + stored_volume_bytes(machine, copies, &demand);
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
 

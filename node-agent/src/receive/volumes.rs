@@ -16,7 +16,7 @@ use dray_volume::{BlockSender, LocalReplica, LoopDevice, VolumeReplicaError};
 use super::MigrationTarget;
 use super::unpack::IncomingTask;
 use crate::files::remove_file;
-use crate::instance::{LocalVolume, attach_volume, local_volume};
+use crate::instance::{LocalVolume, allocate_copy, attach_volume, local_volume};
 use crate::machine::{Machine, any_loop_minor};
 
 /// How long replication may take to close a replica. Generous, because it may have to sync to a
@@ -63,6 +63,8 @@ impl IncomingVolume {
         if role == CopyRole::Base {
             replica.forget_snapshot()?;
         }
+
+        allocate_copy(&target.machine, &replica, volume.size_bytes, volume.reserved_bytes)?;
 
         if task.is_from_checkpoint() {
             // The copy accepts blocks only after a resync has started, which reports the blocks

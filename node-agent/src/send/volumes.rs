@@ -80,7 +80,7 @@ impl VolumeSender {
                 {
                     local.replica_sender(machine, node, transfer.cancel)
                 }
-                _ => local.track(node).map(for_single_transfer),
+                _ => local.track(machine, node).map(for_single_transfer),
             };
 
             tracked.push(Volume {

@@ -11,6 +11,7 @@ mod discard;
 mod export;
 mod missing;
 mod receive;
+mod reservations;
 mod send;
 mod snapshot;
 mod usage;
@@ -60,6 +61,7 @@ impl VolumeService {
             discard::run(self),
             send::run(self),
             missing::run(self),
+            reservations::run(self),
             usage::watch_pressure(self)
         );
     }

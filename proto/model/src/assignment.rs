@@ -50,6 +50,10 @@ pub struct Assignment {
     pub checkpoints: BTreeMap<CheckpointName, CheckpointAssignment>,
     /// Volumes on the node's disk that it must replicate, store as a replica, or delete.
     pub volumes: BTreeMap<VolumeDir, VolumeAction>,
+    /// The bytes of the node's disk that each volume and replica on it has reserved, whether a task
+    /// uses it or not. Empty before cluster version 2.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub reservations: BTreeMap<VolumeDir, u64>,
     /// The addresses of the cluster's schedulers.
     pub schedulers: BTreeSet<SocketAddr>,
     /// The workloads of `tasks` and `migrations`. The agent only keeps them, for a cluster that has
@@ -128,6 +132,9 @@ pub struct VolumeAssignment {
     pub dir: VolumeDir,
     /// The desired size of the volume's file system.
     pub size_bytes: u64,
+    /// How much of the node's disk the volume has reserved. Zero before cluster version 2.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub reserved_bytes: u64,
     /// Whether the volume must already exist on the node. If it is missing, its data is lost, and
     /// the node does not create an empty replacement.
     pub used: bool,
@@ -316,6 +323,8 @@ pub struct AssignmentDiff {
     pub images: BTreeMap<String, Option<ImageAssignment>>,
     pub checkpoints: BTreeMap<CheckpointName, Option<CheckpointAssignment>>,
     pub volumes: BTreeMap<VolumeDir, Option<VolumeAction>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub reservations: BTreeMap<VolumeDir, Option<u64>>,
     /// The addresses of all schedulers, or none if they are unchanged.
     pub schedulers: BTreeSet<SocketAddr>,
     pub workloads: BTreeMap<WorkloadName, Option<Arc<WorkloadSettings>>>,
@@ -378,6 +387,7 @@ impl Assignment {
         apply_map(&mut self.images, diff.images);
         apply_map(&mut self.checkpoints, diff.checkpoints);
         apply_map(&mut self.volumes, diff.volumes);
+        apply_map(&mut self.reservations, diff.reservations);
         apply_map(&mut self.workloads, diff.workloads);
 
         // A diff leaves out the node's settings and the schedulers if they are unchanged.

@@ -33,6 +33,7 @@ use dray_model::{
 };
 
 use crate::state::{MigrationTrigger, State};
+use crate::version::ClusterVersion;
 use crate::volume_replication::VolumeGroup;
 
 /// Maximum number of nodes to fetch a container image from that are listed for a node that lacks
@@ -74,6 +75,7 @@ pub fn assignment_with(
         images: images(state, node),
         checkpoints: checkpoints.of_node(node),
         volumes: volumes(state, node),
+        reservations: reservations(state, node),
         schedulers: state.members().current().values().map(|member| member.address).collect(),
         refuses_connections: refuses_connections(state, node),
     }
@@ -175,7 +177,7 @@ fn task_assignment(
         lease_ms: state.epoch_grants().lease_ms(&task.id),
         restarts: task.observed.restarts,
         restore: task.restore.clone(),
-        volumes: state.carried_volumes(&task.id).map(volume_assignment).collect(),
+        volumes: state.carried_volumes(&task.id).map(|one| volume_assignment(state, one)).collect(),
         finished: state.has_exited(task),
         final_exit: if state.has_exited(task) { task.observed.last_exit } else { None },
         paused: task.paused,
@@ -183,14 +185,29 @@ fn task_assignment(
     })
 }
 
-fn volume_assignment(volume: &Volume) -> VolumeAssignment {
+fn volume_assignment(state: &State, volume: &Volume) -> VolumeAssignment {
     VolumeAssignment {
         name: volume.id.name.clone(),
         dir: volume.dir.clone(),
         size_bytes: volume.size_bytes,
+        reserved_bytes: reserved_bytes(state, volume).unwrap_or(0),
         used: volume.used,
         created_ms: volume.created_ms,
     }
+}
+
+/// The disk space that a node must hold for the volumes and replicas on it.
+fn reservations(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, u64> {
+    let reservation = |volume: &Volume| {
+        let replica = volume.replicas().find(|replica| replica.node == *node);
+        let dir = if volume.node == *node { &volume.dir } else { &replica?.dir };
+        Some((dir.clone(), reserved_bytes(state, volume)?))
+    };
+    state.volumes().records().values().filter_map(reservation).collect()
+}
+
+fn reserved_bytes(state: &State, volume: &Volume) -> Option<u64> {
+    (state.cluster_version() >= ClusterVersion::V2).then_some(volume.reserved_bytes)
 }
 
 /// A node's volume actions: directories to remove, and replicas to send or store.
@@ -338,7 +355,9 @@ fn migration_assignment(
     // Until the commit, the volumes belong to the source, and the target updates its copies.
     let volumes = if migration.is_undecided() {
         let carried = state.carried_volumes(&task.id);
-        carried.filter_map(|volume| assignment_of_copy_on(volume, &migration.target)).collect()
+        carried
+            .filter_map(|volume| assignment_of_copy_on(state, volume, &migration.target))
+            .collect()
     } else {
         incoming.volumes
     };
@@ -360,9 +379,13 @@ fn migration_assignment(
 }
 
 /// Describes the copy of a volume on `node`, if it has one.
-fn assignment_of_copy_on(volume: &Volume, node: &NodeName) -> Option<VolumeAssignment> {
+fn assignment_of_copy_on(
+    state: &State,
+    volume: &Volume,
+    node: &NodeName,
+) -> Option<VolumeAssignment> {
     let dir = volume.copy_on(node)?.clone();
-    Some(VolumeAssignment { dir, ..volume_assignment(volume) })
+    Some(VolumeAssignment { dir, ..volume_assignment(state, volume) })
 }
 
 /// When a migration's source should freeze the task. Members of a migration group wait until

@@ -258,10 +258,7 @@ impl<'a> VolumeGroup<'a> {
         // A daemon's task also starts on a cordoned node.
         let is_open = node.is_schedulable()
             || (node.is_ready() && self.awaiting_daemon_node() == Some(&node.name));
-        is_wanted
-            && is_open
-            && node.name != self.first().node
-            && self.fits_disk_of(node)
+        is_wanted && is_open && node.name != self.first().node && self.fits_disk_of(node)
     }
 
     /// The replication lag: the period of writes that a volume replica lacks, assuming that the

@@ -295,17 +295,6 @@ fn grows_online() {
     wait_until_detached(&image);
 }
 
-#[test]
-fn thick_allocation_is_all_or_nothing() {
-    use dray_volume::Provisioning::Thick;
-    let image = tempfile::NamedTempFile::new().unwrap();
-    let allocate = |reserve_bytes| {
-        let is_done = Thick { reserve_bytes }.allocate(image.path(), MIB).is_ok();
-        (is_done, rustix::fs::stat(image.path()).unwrap().st_blocks > 0)
-    };
-    assert_eq!([u64::MAX, 0, u64::MAX].map(allocate), [(false, false), (true, true), (true, true)]);
-}
-
 /// A backup and a replica may take their snapshots at the same time.
 #[test]
 fn stays_frozen_until_last_guard_drops() {

@@ -7,9 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use dray_volume::{
-    self as volume, BlockSender, LocalReplica, LoopDevice, Provisioning, ReplicaLink,
-};
+use dray_volume::{self as volume, BlockSender, LocalReplica, LoopDevice, ReplicaLink};
 use proptest::prelude::*;
 use rustix::fs::CWD;
 use rustix::mount::{OpenTreeFlags, open_tree};
@@ -132,7 +130,7 @@ fn link_survives_swapping_roles() {
         fs::write(pair.files.join(turn.to_string()), "new").unwrap();
         assert_matches!(pair.update(&mut replica), (true, ..MIB));
         replica.promote(&mut sender).unwrap();
-        volume::mount_device(&device, Provisioning::Thin, replica.path(), &files).unwrap();
+        volume::mount_device(&device, replica.path(), &files).unwrap();
         assert_eq!(fs::read(files.join(turn.to_string())).unwrap(), b"new");
 
         // The next update has to undo this.

@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
+mod allocation;
+mod host_filesystem;
 mod lifecycle;
 mod links;
 mod measure;

@@ -7,6 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dray_volume::{self as volume, GrowError};
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::mount::UnmountFlags;
 use tempfile::TempDir;
 
 pub(crate) struct TestDir(TempDir);
@@ -95,4 +97,59 @@ pub(crate) fn grow(image: &Path, size_bytes: u64) -> bool {
 
     assert_eq!(volume::needs_to_grow(image, size_bytes).unwrap(), !has_grown);
     has_grown
+}
+
+/// A small file system for images, mounted at a temporary directory.
+pub(crate) struct HostDisk {
+    dir: TempDir,
+}
+
+impl HostDisk {
+    /// `kind` is a file system with `mkfs`, or one without a device.
+    pub(crate) fn new(kind: &str, size_bytes: u64) -> Self {
+        let disk = Self { dir: tempfile::tempdir().unwrap() };
+        fs::create_dir(disk.root()).unwrap();
+
+        let file = disk.dir.path().join("disk");
+        let mut mount = Command::new("mount");
+        if ["tmpfs", "ramfs"].contains(&kind) {
+            mount.args(["-t", kind, "-o", &format!("size={size_bytes}"), "disk"]);
+        } else {
+            fs::File::create(&file).unwrap().set_len(size_bytes).unwrap();
+            run(Command::new(format!("mkfs.{kind}")).arg("-q").arg(&file));
+            mount.args(["-o", "loop"]).arg(&file);
+        }
+        run(mount.arg(disk.root()));
+        disk
+    }
+
+    pub(crate) fn root(&self) -> PathBuf {
+        self.dir.path().join("root")
+    }
+
+    /// Takes all free space, until the returned file is closed.
+    pub(crate) fn fill(&self) -> fs::File {
+        let file = tempfile::tempfile_in(self.root()).unwrap();
+        // Blocks that were freed become available with the next commit.
+        rustix::fs::syncfs(&file).unwrap();
+
+        let mut taken = 0;
+        for piece in [4 << 20, 64 << 10, 4096] {
+            while fallocate(&file, FallocateFlags::empty(), taken, piece).is_ok() {
+                taken += piece;
+            }
+        }
+        file
+    }
+}
+
+impl Drop for HostDisk {
+    fn drop(&mut self) {
+        let _not_mounted = rustix::mount::unmount(self.root(), UnmountFlags::DETACH);
+    }
+}
+
+pub(crate) fn run(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
 }

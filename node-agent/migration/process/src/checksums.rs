@@ -62,6 +62,8 @@ impl Checksums {
         let mut sums = Self::default();
         let size = image.metadata()?.len();
         fadvise(&image, 0, None, Advice::DontNeed)?;
+        // Readahead would make allocated but unwritten blocks look like data.
+        fadvise(&image, 0, None, Advice::Random)?;
         sums.add_item(name, format!("{size} bytes"))?;
 
         let mut start = 0;

@@ -2,12 +2,13 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use anyhow::{Context as _, Result};
-use dray_volume::{BlockSender, LocalReplica, LoopDevice};
+use anyhow::{Context as _, Result, anyhow};
+use dray_volume::{BlockSender, LocalReplica, LoopDevice, data_bytes};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use super::LocalVolume;
+use super::space::spare_bytes;
 use crate::files::remove_file;
 use crate::handle::NodeHandle;
 use crate::machine::volume_links::SenderGuard;
@@ -15,7 +16,12 @@ use crate::machine::{Machine, private_dir};
 
 impl LocalVolume {
     /// Starts tracking writes to the mounted volume in order to copy it.
-    pub(crate) fn track(&self, node: &NodeHandle) -> Result<BlockSender> {
+    pub(crate) fn track(&self, machine: &Machine, node: &NodeHandle) -> Result<BlockSender> {
+        let spare_bytes = spare_bytes(&machine.limits.reserve);
+        if let Err(error) = dray_volume::trim(&self.image(), &self.mount_point(), spare_bytes) {
+            tracing::debug!(dir = ?self.dir, "failed to trim a volume: {:#}", anyhow!(error));
+        }
+
         Ok(self.reporting_gaps(BlockSender::open(&self.image(), &self.mount_point())?, node))
     }
 
@@ -34,7 +40,7 @@ impl LocalVolume {
                 return Ok(sender);
             }
         }
-        Ok(machine.volume_links.share(&self.dir, self.track(node)?))
+        Ok(machine.volume_links.share(&self.dir, self.track(machine, node)?))
     }
 
     /// Makes `sender` the result of [`Self::replica_sender`].
@@ -91,11 +97,8 @@ impl LocalVolume {
         Ok(())
     }
 
-    /// The disk space that the copy occupies, complete or not.
+    /// How much data the copy has, complete or not.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        self.image()
-            .metadata()
-            .or_else(|_| self.incoming_image().metadata())
-            .map_or(0, |file| file.blocks() * 512)
+        data_bytes(&self.image()).or_else(|_| data_bytes(&self.incoming_image())).unwrap_or(0)
     }
 }

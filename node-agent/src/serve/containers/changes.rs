@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     fn layer_file(reserve_bytes: u64, max_bytes: u64) -> LayerFile {
-        let reserve = DiskReserve { dir: std::env::temp_dir(), bytes: reserve_bytes };
+        let reserve = DiskReserve::new(std::env::temp_dir(), reserve_bytes);
         LayerFile::create(&reserve, max_bytes, CancellationToken::new()).unwrap()
     }
 

@@ -75,7 +75,7 @@ fn send(
         .values()
         .map(|dir| {
             snapshot_input(volumes, dir, |local| {
-                local.track(&volumes.node).map(for_single_transfer)
+                local.track(machine, &volumes.node).map(for_single_transfer)
             })
         })
         .collect::<Result<_>>()?;
@@ -325,11 +325,12 @@ mod tests {
         let image = scratch.path().join("image");
         fs::write(&image, IMAGE).unwrap();
         let input = SnapshotInput { image, files: scratch.path().join("files"), source: None };
-        let disk = DiskReserve { dir: scratch.path().into(), bytes: 0 };
+        let disk = DiskReserve::new(scratch.path().into(), 0);
 
         let mut archive = Vec::new();
         write_header(&mut archive, &["data".to_owned()]).unwrap();
-        Snapshotter::open(vec![input], &disk).unwrap().send(&mut archive, &|| true).unwrap();
+        let mut snapshotter = Snapshotter::open(vec![input], &disk).unwrap();
+        snapshotter.send(&mut archive, &|| true).unwrap();
         fs::write(dir.join("archive"), archive).unwrap();
     }
 

@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::VolumeService;
 use super::snapshot::read_snapshot;
-use crate::instance::local_volume;
+use crate::instance::{allocate_copy, local_volume};
 use crate::rpc::{self, ResponseSender, ResponseStream};
 
 /// A volume replica that is assigned to this node.
@@ -27,6 +27,7 @@ use crate::rpc::{self, ResponseSender, ResponseStream};
 struct AssignedReplica {
     dir: VolumeDir,
     size_bytes: u64,
+    reserved_bytes: u64,
     idle_generation: Option<u64>,
     link: Option<LinkId>,
 }
@@ -99,6 +100,7 @@ fn assigned_replica(
     let size_bytes = assigned_size(assignment, &dir, source).ok_or_else(not_assigned)?;
 
     Ok(AssignedReplica {
+        reserved_bytes: assignment.reservations.get(&dir).copied().unwrap_or(0),
         dir,
         size_bytes,
         idle_generation: member.idle_generation,
@@ -131,7 +133,11 @@ fn receive_snapshots(
     let machine = &volumes.machine;
     let mut replicas = Vec::new();
     for member in members {
-        replicas.push(local_volume(machine, &member.dir).open_replica(machine, member.size_bytes)?);
+        let replica =
+            local_volume(machine, &member.dir).open_replica(machine, member.size_bytes)?;
+        // A replica without its space is better than none, and `reservations` reports it.
+        let _ = allocate_copy(machine, &replica, member.size_bytes, member.reserved_bytes);
+        replicas.push(replica);
     }
     for replica in &replicas {
         respond(responses, ResponseMessage::HasSnapshot(replica.image().is_some()))?;

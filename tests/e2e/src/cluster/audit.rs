@@ -2,6 +2,7 @@
 //! independently of what the cluster reports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -87,10 +88,15 @@ impl Cluster {
         Ok(sum)
     }
 
-    /// Returns the disk space that volumes and their copies take on a node.
+    /// Returns how much data the volumes and their copies on a node have.
     pub fn stored_volume_bytes(&self, node: &str) -> Result<u64> {
-        let script = format!("du -sxB1 {}/volumes | cut -f1", self.data_dir(node)?.display());
-        Ok(self.sh(node, &script)?.trim().parse()?)
+        let mut bytes = 0;
+        for volume in std::fs::read_dir(self.data_dir(node)?.join("volumes"))? {
+            let dir = volume?.path();
+            let image = File::open(dir.join("image")).or_else(|_| File::open(dir.join("arriving")));
+            bytes += image.map_or(0, |image| super::disks::data_bytes(&image));
+        }
+        Ok(bytes)
     }
 
     /// Dumps each node's forwarding state: the bridge and VXLAN FDBs, and the neighbor table.

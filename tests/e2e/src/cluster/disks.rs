@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 
 use crate::cluster::Cluster;
 
@@ -30,6 +30,19 @@ pub(crate) fn unmount_all(dirs: impl Iterator<Item = PathBuf>) {
         // Ignore errors: the directory may not exist or not be a mount point.
         let _ = umount2(&dir, MntFlags::MNT_DETACH);
     }
+}
+
+/// Returns how much has been written to a file. Blocks that are only allocated don't count.
+pub(crate) fn data_bytes(file: &std::fs::File) -> u64 {
+    let mut bytes = 0;
+    let mut offset = 0;
+    while let Ok(start) = seek(file, SeekFrom::Data(offset))
+        && let Ok(end) = seek(file, SeekFrom::Hole(start))
+    {
+        bytes += end - start;
+        offset = end;
+    }
+    bytes
 }
 
 /// A file that occupies all free space on a filesystem until it is dropped.

@@ -1,11 +1,12 @@
 //! Disk limits: tasks can't exhaust a node's disk, and full or frozen volumes are handled.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use dray_e2e::cluster::disks::{FullDisk, THICK_VOLUMES};
+use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
 use dray_e2e::manifest::shell;
 use dray_e2e::{process, wait};
@@ -58,25 +59,73 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
 fn thick_volume_accepts_writes_on_full_disk() -> Result<()> {
     with_disks("thick", TWO_NODES, 128, |cluster| {
         cluster.import("busybox")?;
-        for node in cluster.node_names().iter() {
-            cluster.configure(node, THICK_VOLUMES)?;
-        }
-
         cluster.apply(&with_volume())?;
-        let write = "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file \
-                     && sync -f /data";
-        for _node in 0..2 {
-            let disk = cluster.data_dir(&cluster.wait_running("db-0")?.node)?;
-            // The second write shows that the deleted file's blocks stayed allocated to the volume.
-            for _time in 0..2 {
-                let _full = FullDisk::of(&disk)?;
-                cluster.ctl(&["exec", "db-0", "--", "sh", "-c", write])?;
-            }
-            cluster.ctl(&["migrate", "db-0", "--wait"])?;
-        }
+        check_writes_on_full_disk(cluster, 20)?;
+        cluster.ctl(&["migrate", "db-0", "--wait"])?;
+        check_writes_on_full_disk(cluster, 20)?;
 
-        Ok(())
+        let volume = cluster.volumes()?.remove(0);
+        let dir = cluster.data_dir(&volume.node)?.join("volumes").join(&volume.directory);
+        cluster.sh(&volume.node, &format!("fstrim {}/files", dir.display()))?;
+        wait::until("the trimmed space to be allocated again", WAIT_TIMEOUT, || {
+            Ok((dir.join("image").metadata()?.blocks() * 512 >= 32 << 20).then_some(()))
+        })?;
+
+        // Where a mounted volume can't grow, the restart does it.
+        cluster.apply(&with_volume().replace("32Mi", "64Mi"))?;
+        cluster.ctl(&["restart", "db", "--wait"])?;
+        check_writes_on_full_disk(cluster, 45)
     })
+}
+
+#[test]
+fn neighbors_leave_a_thin_volume_its_reservation() -> Result<()> {
+    with_disks("promised", ClusterSize { schedulers: 1, nodes: 1 }, 128, |cluster| {
+        cluster.import("busybox")?;
+        // The test disks are memory-backed, so raise the memory limit.
+        let thin = |name: &str, reserve: &str| {
+            let volume = format!(
+                "volumes: [{{ name: data, mountPath: /data, size: 256Mi, reserve: {reserve} }}]"
+            );
+            let manifest = shell(name, 1, "exec sleep 9999").replace("64Mi", "256Mi");
+            manifest.replace("resources:", &format!("{volume}\n        resources:"))
+        };
+        cluster.apply(&thin("db", "64Mi"))?;
+        cluster.apply(&thin("greedy", "1Mi"))?;
+        cluster.wait_running("db-0")?;
+        cluster.wait_running("greedy-0")?;
+        let run = |task, script| cluster.ctl(&["exec", task, "--", "sh", "-c", script]);
+
+        wait::until_ok("the neighbor's space to be limited", WAIT_TIMEOUT, || {
+            for line in run("greedy-0", "df -Pm / /data")?.lines().skip(1) {
+                let available: u64 = line.split_whitespace().nth(3).context("df")?.parse()?;
+                ensure!(available < 52, "{line}");
+            }
+            Ok(())
+        })?;
+        let refused = run("greedy-0", "yes | cat 2>&1 >/data/file; sync -f /data")?;
+        ensure!(refused.contains("No space left"), "{refused}");
+        wait::until_ok("the disk pressure", WAIT_TIMEOUT, || {
+            let nodes = cluster.ctl(&["get", "nodes"])?;
+            ensure!(nodes.contains("DiskPressure"), "{nodes}");
+            Ok(())
+        })?;
+
+        run("db-0", "dd if=/dev/zero of=/data/file bs=1M count=52 conv=fsync").map(drop)
+    })
+}
+
+fn check_writes_on_full_disk(cluster: &Cluster, mib: u32) -> Result<()> {
+    let write = format!(
+        "dd if=/dev/zero of=/data/file bs=1M count={mib} conv=fsync && rm /data/file && sync -f /data"
+    );
+    let disk = cluster.data_dir(&cluster.wait_running("db-0")?.node)?;
+    // The second write shows that the deleted file's blocks stayed allocated to the volume.
+    for _time in 0..2 {
+        let _full = FullDisk::of(&disk)?;
+        cluster.ctl(&["exec", "db-0", "--", "sh", "-c", &write])?;
+    }
+    Ok(())
 }
 
 /// If teardown left the frozen volume's loop device behind, the leak check after the test would
@@ -133,7 +182,8 @@ fn find_writable_layer(data_dir: &Path) -> Result<(PathBuf, PathBuf)> {
 
 fn with_volume() -> String {
     let volume = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
-    shell("db", 1, "exec sleep 9999").replace("resources:", volume)
+    // The test disks are memory-backed, so raise the memory limit.
+    shell("db", 1, "exec sleep 9999").replace("64Mi", "256Mi").replace("resources:", volume)
 }
 
 /// Starts a task that may fill its writable layer, and migrates it: the limits must hold on a

@@ -134,7 +134,7 @@ fn volume_of_a_task_that_never_started_leaves_with_a_drain() -> Result<()> {
 #[test]
 fn lost_writes_to_a_volume_restart_its_task() -> Result<()> {
     with_disks("remount", ClusterSize { schedulers: 1, nodes: 1 }, 128, |cluster| {
-        let manifest = with_replica(&app(1)).replace(", replicas: 2", "");
+        let manifest = with_replica(&app(1)).replace("replicas: 2", "reserve: 12Mi");
         let node = start(cluster, &manifest)?;
         let write =
             "head -c 2000000 /dev/urandom >/data/file && mkdir /data/$$ && sync /data/file /data";

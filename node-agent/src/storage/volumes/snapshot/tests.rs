@@ -38,7 +38,7 @@ impl Group {
                 is_mounted.then(|| for_single_transfer(BlockSender::open(&image, &files).unwrap()));
             SnapshotInput { image, files, source }
         };
-        let disk = DiskReserve { dir: self.dir.path().into(), bytes: 0 };
+        let disk = DiskReserve::new(self.dir.path().into(), 0);
         Snapshotter::open((0..self.count).map(input).collect(), &disk).unwrap()
     }
 
