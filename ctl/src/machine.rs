@@ -250,8 +250,8 @@ impl Machine {
 
     pub(crate) async fn doctor(&self) -> Result<Vec<Finding>> {
         let run_dir = quote(path_in(&self.node, "run_dir", AGENT_RUN_DIR))?;
-        let output =
-            self.shell.run_with_files(&format!("bash doctor.sh {run_dir}"), DOCTOR_FILES).await?;
+        let command = format!("bash doctor.sh {run_dir} {}", quote(self.data_dir(Role::Node))?);
+        let output = self.shell.run_with_files(&command, DOCTOR_FILES).await?;
         let mut findings = Vec::new();
         for line in output.lines() {
             if let Some((topic, message)) = line.split_once(':') {

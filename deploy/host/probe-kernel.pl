@@ -1,7 +1,7 @@
 #!/usr/bin/perl
 # Probes kernel features that no Debian 12 command can test. Written in Perl because every Debian system has perl-base.
 #
-# usage: probe-kernel.pl idmapped-mounts [DIRECTORY] | userfaultfd-wp-async | pagemap-scan
+# usage: probe-kernel.pl idmapped-mounts [DIRECTORY] | userfaultfd-wp-async | pagemap-scan | rename-exchange FILE FILE
 #
 # Exits with 0 if the feature is available. Changes nothing: file descriptors and the detached mount are released on exit.
 use strict;
@@ -68,10 +68,17 @@ sub pagemap_scan {
     return defined ioctl($pagemap, 0xC0606610, $argument);
 }
 
+# renameat2(2) with AT_FDCWD and RENAME_EXCHANGE, on x86-64. Swaps the two files.
+sub rename_exchange {
+    my ($one, $other) = @_;
+    return syscall(316, -100, $one, -100, $other, 2) == 0;
+}
+
 my %probes = (
     'idmapped-mounts'      => \&idmapped_mounts,
     'userfaultfd-wp-async' => \&userfaultfd_wp_async,
     'pagemap-scan'         => \&pagemap_scan,
+    'rename-exchange'      => \&rename_exchange,
 );
 my $probe = $probes{shift @ARGV // ''} or die "usage: $0 ", join(' | ', sort keys %probes), "\n";
 exit($probe->(@ARGV) ? 0 : 1);

@@ -12,8 +12,9 @@ Examples:
   sudo clusterctl doctor
   clusterctl doctor root@192.0.2.2
 
-Checks the kernel, the programs that Dray runs, and whether CRIU can migrate a TCP connection.
-Changes nothing. The exit code is 1 if there is a problem.";
+Checks the kernel, the file system of the node's data directory, the programs that Dray runs, and
+whether CRIU can migrate a TCP connection. Changes nothing. The exit code is 1 if there is a
+problem.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
