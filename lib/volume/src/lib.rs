@@ -51,6 +51,7 @@ mod layer;
 mod link;
 mod loop_device;
 mod mount;
+mod mount_check;
 mod offline_resize;
 mod page_cache;
 mod reclaim;
@@ -83,6 +84,7 @@ pub use mount::{
     FilesystemUsage, LOOP_MAJOR, MountError, VolumeFreezeGuard, freeze, mount, mount_device, sync,
     thaw, unmount, usage,
 };
+pub use mount_check::{MountCheck, check_mount};
 pub use offline_resize::{grow_unmounted, has_unfinished_resize, repair_unfinished_resize};
 pub use page_cache::{CachedFiles, list_cached, read_into_cache};
 pub use reclaim::reclaim_gradually;

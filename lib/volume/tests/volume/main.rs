@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
 mod allocation;
+mod damage;
 mod host_filesystem;
 mod lifecycle;
 mod links;

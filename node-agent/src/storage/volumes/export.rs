@@ -329,7 +329,7 @@ mod tests {
 
         let mut archive = Vec::new();
         write_header(&mut archive, &["data".to_owned()]).unwrap();
-        let mut snapshotter = Snapshotter::open(vec![input], &disk).unwrap();
+        let mut snapshotter = Snapshotter::open_unchecked(vec![input], &disk).unwrap();
         snapshotter.send(&mut archive, &|| true).unwrap();
         fs::write(dir.join("archive"), archive).unwrap();
     }

@@ -23,10 +23,10 @@ use anyhow::{Context as _, Result, ensure};
 use dray_host::clock::unix_ms;
 use dray_image::DiskReserve;
 use dray_model::VolumeDir;
-use dray_volume::{self as volume, BlockSender, ImageAtRest, VolumeFreezeGuard};
+use dray_volume::{self as volume, BlockSender, ImageAtRest, MountCheck, VolumeFreezeGuard};
 use tempfile::SpooledTempFile;
 
-use crate::instance::{LocalVolume, UnlimitedIo, local_volume};
+use crate::instance::{LocalVolume, UnlimitedIo, explain_mount_failure, local_volume, spare_bytes};
 use crate::machine::Machine;
 use crate::machine::volume_links::SenderGuard;
 
@@ -50,6 +50,8 @@ pub(super) struct Snapshotter {
     /// Any one of the snapshotted volumes. It identifies the task whose I/O limits are lifted while
     /// the volumes are frozen.
     rate_limited_volume: Option<(Machine, LocalVolume)>,
+    /// One for each unmounted volume.
+    _mount_checks: Vec<MountCheck>,
 }
 
 /// One volume to snapshot.
@@ -76,9 +78,31 @@ enum Member {
 }
 
 impl Snapshotter {
+    /// Fails if one of the volumes doesn't mount. Its snapshot would replace a good replica, and
+    /// make good backups expire.
     pub(super) fn open(inputs: Vec<SnapshotInput>, disk: &DiskReserve) -> Result<Snapshotter> {
-        let members = inputs.into_iter().map(Member::open).collect::<Result<_>>()?;
-        Ok(Snapshotter { members, disk: disk.clone(), rate_limited_volume: None })
+        let mut checks = Vec::new();
+        for input in inputs.iter().filter(|input| input.source.is_none()) {
+            let image = &input.image;
+            ensure!(image.exists(), "volume image not found on this node: {}", image.display());
+            checks.push(
+                volume::check_mount(image, spare_bytes(disk)).map_err(explain_mount_failure)?,
+            );
+        }
+
+        Ok(Snapshotter { _mount_checks: checks, ..Snapshotter::open_unchecked(inputs, disk)? })
+    }
+
+    pub(super) fn open_unchecked(
+        inputs: Vec<SnapshotInput>,
+        disk: &DiskReserve,
+    ) -> Result<Snapshotter> {
+        Ok(Snapshotter {
+            members: inputs.into_iter().map(Member::open).collect::<Result<_>>()?,
+            disk: disk.clone(),
+            rate_limited_volume: None,
+            _mount_checks: Vec::new(),
+        })
     }
 
     /// Lifts the I/O limits of the volume's task whenever a snapshot freezes its filesystems.
@@ -264,11 +288,6 @@ impl SnapshotInput {
 impl Member {
     fn open(mut input: SnapshotInput) -> Result<Member> {
         let Some(source) = input.source.take() else {
-            ensure!(
-                input.image.exists(),
-                "volume image not found on this node: {}",
-                input.image.display()
-            );
             return Ok(Member::AtRest { image: ImageAtRest::open(&input.image)?, input });
         };
         Ok(Member::Mounted { source, size_bytes: input.image.metadata()?.len(), input })

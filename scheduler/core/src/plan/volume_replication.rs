@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use dray_model::ids::NodeName;
-use dray_model::{Liveness, Node};
+use dray_model::{Liveness, Node, TaskPhase};
 
 use super::{Plan, PlannerConfig};
 use crate::command::Op;
@@ -156,9 +156,13 @@ impl<'a> ReplicaPlanner<'a, '_> {
         };
 
         let lag = VolumeGroup::lag(group.complete_replica()?, self.now_ms);
-        (lag > group.policy()?.max_lag).then(|| match target.liveness {
-            Liveness::Lost => format!("{} is lost", target.name),
-            Liveness::Ready => format!(
+        let failed = group.task().filter(|task| task.observed.phase == TaskPhase::Failed);
+        (lag > group.policy()?.max_lag).then(|| match (target.liveness, failed) {
+            (Liveness::Lost, _) => format!("{} is lost", target.name),
+            (Liveness::Ready, Some(task)) => {
+                format!("the task has failed: {}", task.observed.message)
+            }
+            (Liveness::Ready, None) => format!(
                 "no snapshot has reached {} within maxLag: the transfer is too slow, or the task \
                  is starting or migrating",
                 target.name

@@ -18,6 +18,8 @@ use crate::TWO_NODES;
 use crate::backup_schedules::{schedule, secret, wait_for_condition};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// Where ext4 keeps its magic number.
+const MAGIC_OFFSET: u64 = 1080;
 
 /// Script that prints the counters it finds at startup, then keeps incrementing them: first in
 /// `/wal`, then in `/data`.
@@ -121,9 +123,6 @@ fn group_is_exported_drained_and_attached_atomically() -> Result<()> {
 
 #[test]
 fn volume_that_fails_to_mount_does_not_replace_its_replica() -> Result<()> {
-    /// Where ext4 keeps its magic number.
-    const MAGIC_OFFSET: u64 = 1080;
-
     with_cluster("unmountable", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&counter("replicas: 2, replicationInterval: 5s, maxLag: 10s"))?;
@@ -141,6 +140,12 @@ fn volume_that_fails_to_mount_does_not_replace_its_replica() -> Result<()> {
 
         wait_for_output(cluster, "describe task db-0", "failed to open volume db-0/data")?;
         wait_for_output(cluster, "get events", "ReplicaBehind")?;
+
+        // A stopped task's volumes get a last snapshot.
+        scale(cluster, "0")?;
+        wait_for_output(cluster, "describe volume db-0/data", "failed to replicate")?;
+        scale(cluster, "1")?;
+        wait_for_output(cluster, "describe task db-0", "clusterctl volume failover")?;
         wait::until_ok("the failover", WAIT_TIMEOUT, || {
             cluster.ctl(&["volume", "failover", "db-0"]).map(drop)
         })?;
@@ -148,6 +153,34 @@ fn volume_that_fails_to_mount_does_not_replace_its_replica() -> Result<()> {
             Ok(Some(cluster.wait_running("db-0")?).filter(|task| task.node == replica.node))
         })?;
         cluster.ctl(&["exec", "db-0", "--", "ls", "/data"]).map(drop)
+    })
+}
+
+#[test]
+fn volume_that_is_damaged_at_rest_is_not_copied() -> Result<()> {
+    with_cluster("damaged", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply(&counter("replicas: 2"))?;
+        let home = cluster.wait_running("db-0")?.node;
+        let last = count(cluster)?;
+        scale(cluster, "0")?;
+        wait_for_output(cluster, "get volumes", "in sync")?;
+
+        let image = image_of(cluster, &home, &cluster.volumes()?[0].directory)?;
+        File::options().write(true).open(&image)?.write_all_at(&[0, 0], MAGIC_OFFSET)?;
+
+        // A backup is an export, and old backups expire only after a new one.
+        let refused = cluster.ctl_refused(&["volume", "export", "db-0", "-o", "-"], b"")?;
+        ensure!(refused.contains("doesn't mount") && refused.contains("e2fsck"), "{refused}");
+
+        // A drain updates the replica once more.
+        cluster.ctl(&["drain", &home, "--no-wait"])?;
+        wait_for_output(cluster, "describe volume db-0/data", "clusterctl volume failover")?;
+
+        cluster.ctl(&["volume", "failover", "db-0"])?;
+        scale(cluster, "1")?;
+        ensure!(count_at_startup(cluster)? >= last, "the replica lacks the last writes");
+        Ok(())
     })
 }
 
