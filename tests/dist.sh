@@ -46,6 +46,10 @@ main() {
     refused 'a downgrade with dpkg' 'refusing to downgrade dray from' inside dpkg --install "${older[@]}"
     succeeds 'a downgrade on request' inside env DRAY_ALLOW_DOWNGRADE=1 dpkg --install "${older[@]}"
     check_installed "$version"
+
+    publish next
+    succeeds "the agent's install command" inside sh -c "$(cat "$top/deploy/host/install-dray.sh")"
+    check_installed "$version+next"
 }
 
 check_files() {

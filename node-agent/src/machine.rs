@@ -25,7 +25,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
-pub(crate) use config::{Config, Encryption};
+pub(crate) use config::{Config, Encryption, MaintenanceConfig};
 pub(crate) use criu::untested_criu_warning;
 pub(crate) use devices::{ANONYMOUS_MINORS, any_loop_minor, kernel_id};
 use dray_image::ImageStore;

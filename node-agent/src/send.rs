@@ -40,7 +40,6 @@ mod throttle;
 mod to_checkpoint;
 mod transient;
 mod trees;
-mod version;
 mod volumes;
 
 use std::sync::Arc;
@@ -59,7 +58,6 @@ pub(crate) use throttle::{is_throttled, lift_throttle};
 pub(crate) use to_checkpoint::take_checkpoint;
 use tokio::sync::Semaphore;
 pub(crate) use transient::EXEC_GRACE;
-pub(crate) use version::choose as choose_version;
 
 use crate::handle::NodeHandle;
 use crate::instance::InstanceMap;

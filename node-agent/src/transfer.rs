@@ -23,6 +23,7 @@ mod memfds;
 mod outbox;
 mod page_stream;
 mod progress;
+pub(crate) mod version;
 
 use anyhow::anyhow;
 pub(crate) use archive::{
@@ -30,7 +31,6 @@ pub(crate) use archive::{
     PRE_RESTORE_ARCHIVE, PageCache, SidecarMetadata, TaskMetadata, TreeChecksums,
 };
 pub(crate) use coding::{Pages, decode, decompress, encode, ranges_of_runs, runs};
-use dray_agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 pub(crate) use memfds::{announce_memfd, announced_memfd};
 pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
 pub(crate) use page_stream::{PageStreamReader, PageStreamWriter, STALL_TIMEOUT};
@@ -102,14 +102,5 @@ impl PostcopyError {
             Code::NotFound | Code::DataLoss => PostcopyError::Lost(status.message().to_owned()),
             code => anyhow!("{code}: {}", status.message()).into(),
         }
-    }
-}
-
-/// Returns the range of versions of the node-to-node migration protocol (the transfer protocol)
-/// that this agent supports.
-pub(crate) fn versions() -> VersionRange {
-    VersionRange {
-        oldest: TRANSFER_PROTOCOL,
-        newest: dray_proto::version::newest(TRANSFER_PROTOCOL),
     }
 }

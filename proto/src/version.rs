@@ -24,6 +24,17 @@ pub fn simulates_next() -> bool {
     *IS_SET
 }
 
+/// This daemon's release, such as `1.1.0`, or the next minor one if it simulates that.
+pub fn release() -> String {
+    let minor = env!("CARGO_PKG_VERSION_MINOR").parse::<u32>();
+    match minor {
+        Ok(minor) if simulates_next() => {
+            format!("{}.{}.0-simulated", env!("CARGO_PKG_VERSION_MAJOR"), minor + 1)
+        }
+        Ok(_) | Err(_) => env!("CARGO_PKG_VERSION").into(),
+    }
+}
+
 /// The newest protocol version that this daemon supports: `released`, or one more if it simulates
 /// the next release for upgrade tests.
 pub fn newest(released: u32) -> u32 {

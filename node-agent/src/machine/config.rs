@@ -186,7 +186,10 @@ pub(crate) struct MigrationConfig {
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct MaintenanceConfig {
     pub(crate) reboot_command: String,
-    pub(crate) upgrade_command: String,
+    /// Upgrades Dray, while the node's tasks run.
+    pub(crate) install_command: Option<String>,
+    /// Upgrades the drained machine.
+    pub(crate) upgrade_command: Option<String>,
     /// Whether admins may have other commands run.
     pub(crate) allow_commands: bool,
     /// How long a shutdown waits for the node's drain. Zero skips the drain.
@@ -198,10 +201,8 @@ impl Default for MaintenanceConfig {
     fn default() -> Self {
         MaintenanceConfig {
             reboot_command: "systemctl reboot".into(),
-            upgrade_command: "apt-get update --error-on=any && DEBIAN_FRONTEND=noninteractive \
-                              apt-get upgrade --yes --with-new-pkgs -o DPkg::Lock::Timeout=300 -o \
-                              Dpkg::Options::=--force-confold"
-                .into(),
+            install_command: None,
+            upgrade_command: None,
             allow_commands: false,
             shutdown_deadline: Duration::from_mins(2),
         }

@@ -43,7 +43,7 @@ pub(crate) fn describe_node(
             kernel: read("/proc/sys/kernel/osrelease")?.trim().into(),
             criu: criu.into(),
             cgroup: cgroup.into(),
-            agent_version: env!("CARGO_PKG_VERSION").into(),
+            agent_version: dray_proto::version::release(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
             dirty_tracking: dirty_tracking(criu),
             cpu_features: cpu_features(),

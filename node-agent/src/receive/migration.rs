@@ -11,7 +11,6 @@
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_agent_core::InstanceEvent;
-use dray_agent_core::versions::{TransferPeer, VersionRange, negotiate};
 use dray_model::NodeName;
 use dray_model::assignment::VolumeAction;
 use dray_model::ids::MigrationId;
@@ -35,7 +34,7 @@ use crate::instance::{TaskDemand, restore_boot_id};
 use crate::machine::Machine;
 use crate::rpc::{ResponseSender, ResponseStream};
 use crate::transfer::clock::Stopwatch;
-use crate::transfer::versions;
+use crate::transfer::version;
 
 /// What the source sends.
 struct Requests {
@@ -132,11 +131,7 @@ fn check_compatibility(
         "the source sent a task that does not belong to this migration"
     );
 
-    let source = TransferPeer {
-        node: &incoming.migration.peer,
-        supported: VersionRange::only(start.version),
-    };
-    negotiate(source, TransferPeer { node: &target.machine.config.name, supported: versions() })?;
+    version::check(&target.machine.config.name, &incoming.migration.peer, start.version)?;
 
     let (demand, unmet) =
         check_requirements(&target.machine, &target.node.assignment().volumes, &start.needs)?;

@@ -27,12 +27,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::MigrationSource;
 use super::task::DumpCandidate;
-use super::{MigrationSource, version};
 use crate::machine::Machine;
 use crate::rpc::{self, ResponseSender};
 use crate::transfer::clock::offset_us;
-use crate::transfer::{Outbox, OutboxItem, Pacer};
+use crate::transfer::{Outbox, OutboxItem, Pacer, version};
 
 /// How long a migration's source waits for the target to acknowledge that the migration has failed.
 /// Far above a round trip, but short, because the target may be dead.
@@ -49,8 +49,6 @@ pub(super) struct MigrationStream {
     /// Whether the target takes over the task's mounts, so that only its logs are sent.
     pub(super) takes_mounts: bool,
     pub(super) target_vdso: Arc<[u8]>,
-    /// The negotiated transfer protocol version.
-    version: u32,
     responses: Arc<Mutex<Responses>>,
     memory_streams: Arc<Mutex<Vec<MemoryStream>>>,
     /// The error with which the migration's target closed the gRPC stream, if any.
@@ -76,20 +74,20 @@ fn target_error(migration: &MigrationAssignment, status: &Status) -> anyhow::Err
     anyhow!("{}: {}", migration.peer, agent_error_message(status))
 }
 
-fn start_message(migration: &MigrationAssignment, needs: Vec<u8>, version: u32) -> MigrateRequest {
+fn start_message(migration: &MigrationAssignment, needs: Vec<u8>) -> MigrateRequest {
     let start = MigrateStart {
         migration: migration.migration.to_string(),
         task: migration.task.task.to_string(),
         epoch: migration.task.epoch.0,
         needs: needs.into(),
-        version,
+        version: version::own(),
     };
     MigrateRequest { message: Some(Message::Start(start)) }
 }
 
 impl MigrationStream {
-    /// Negotiates a protocol version with the migration target and opens the stream. Fails if there
-    /// is no common version or the target is not prepared.
+    /// Opens the stream. Fails if the target has another version of the transfer protocol, or is not
+    /// prepared.
     pub(super) async fn open(
         source: &MigrationSource,
         migration: &MigrationAssignment,
@@ -99,16 +97,14 @@ impl MigrationStream {
     ) -> Result<MigrationStream> {
         let mut target =
             rpc::bulk_peer_client(&source.machine, &migration.peer, migration.peer_address)?;
-        // Send the target what the task requires of a node. Its offer says which protocol versions
-        // it speaks, and how it would take over the task's files.
+        // Send the target what the task requires of a node. Its offer says which protocol version
+        // it has, and how it would take over the task's files.
         let mut requirements = candidate.requirements(&source.machine, id, migration.params)?;
         let to_error = |status| target_error(migration, &status);
-        let offer = target
-            .offer(OfferRequest { needs: serde_json::to_vec(&requirements)?.into() })
-            .await
-            .map_err(to_error)?;
-        let source_name = &source.machine.config.name;
-        let version = version::choose(source_name, &migration.peer, offer.get_ref())?;
+        let needs = serde_json::to_vec(&requirements)?.into();
+        let request = OfferRequest { needs, version: version::own() };
+        let offer = target.offer(request).await.map_err(to_error)?;
+        version::check_offer(&source.machine.config.name, &migration.peer, offer.get_ref())?;
 
         let OfferResponse { renumbers_files, takes_mounts, unknown_layers, vdso, .. } =
             offer.into_inner();
@@ -120,7 +116,7 @@ impl MigrationStream {
             source.machine.blocking(move |_| files.layer_inodes(&unknown_layers)).await?;
 
         let pacer = source.pacer.limited(migration.params.bandwidth_bytes_per_s);
-        let first = start_message(migration, serde_json::to_vec(&requirements)?, version);
+        let first = start_message(migration, serde_json::to_vec(&requirements)?);
         let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
         let responses = target.migrate(messages).await.map_err(to_error)?;
 
@@ -128,7 +124,7 @@ impl MigrationStream {
             renumbers_files,
             takes_mounts,
             target_vdso: vdso[..].into(),
-            ..MigrationStream::new(outbox, version, Box::pin(responses.into_inner()))
+            ..MigrationStream::new(outbox, Box::pin(responses.into_inner()))
         })
     }
 
@@ -145,20 +141,15 @@ impl MigrationStream {
         // The first message is only a placeholder for a migration's start message.
         let messages = Box::pin(messages.skip(1));
         let answers = Box::pin(ReceiverStream::new(answers));
-        (
-            MigrationStream::new(outbox, crate::transfer::versions().newest, answers),
-            messages,
-            answer,
-        )
+        (MigrationStream::new(outbox, answers), messages, answer)
     }
 
-    fn new(outbox: Outbox, version: u32, answers: Responses) -> MigrationStream {
+    fn new(outbox: Outbox, answers: Responses) -> MigrationStream {
         MigrationStream {
             outbox,
             renumbers_files: false,
             takes_mounts: false,
             target_vdso: Arc::default(),
-            version,
             responses: Arc::new(Mutex::new(answers)),
             memory_streams: Arc::default(),
             close_reason: Arc::default(),
@@ -172,8 +163,7 @@ impl MigrationStream {
         machine: &Machine,
         migration: &MigrationAssignment,
     ) -> Result<()> {
-        let (items, messages) =
-            self.outbox.new_memory_stream(start_message(migration, Vec::new(), self.version));
+        let (items, messages) = self.outbox.new_memory_stream(start_message(migration, Vec::new()));
         let mut target = rpc::bulk_peer_client(machine, &migration.peer, migration.peer_address)?;
         let answers = target
             .migrate_memory(messages)

@@ -23,7 +23,14 @@ use dray_proto::internal::run_command_request::Command;
 use dray_proto::internal::run_command_response::Outcome;
 use dray_proto::internal::{RunCommandRequest, RunCommandResponse};
 
-use crate::machine::{Machine, private_dir};
+use crate::machine::{Machine, MaintenanceConfig, private_dir};
+
+/// The default of `maintenance.install_command`.
+const APT_INSTALL: &str = include_str!("../../../deploy/host/install-dray.sh");
+/// The default of `maintenance.upgrade_command`.
+const APT_UPGRADE: &str = "apt-get update --error-on=any && DEBIAN_FRONTEND=noninteractive apt-get \
+                           upgrade --yes --with-new-pkgs -o DPkg::Lock::Timeout=300 -o \
+                           Dpkg::Options::=--force-confold";
 
 /// Only this shell has the lock, as its standard input, so a daemon that the command starts doesn't
 /// hold it.
@@ -68,18 +75,20 @@ pub(super) fn run_command(
     request: &RunCommandRequest,
 ) -> Result<RunCommandResponse> {
     let config = &machine.config.maintenance;
-    let command = match request.command.as_ref().context("the request has no command")? {
+    let command: &str = match request.command.as_ref().context("the request has no command")? {
         // The boot ID has changed, so the machine has rebooted already and must not do so again. No
         // outcome is needed, because the scheduler ends the step when it sees the new boot ID.
         Command::RebootFrom(boot_id) if *boot_id != machine.about.boot_id => {
             return Ok(RunCommandResponse::default());
         }
         Command::RebootFrom(_) => &config.reboot_command,
-        Command::Upgrade(_) => &config.upgrade_command,
+        Command::Upgrade(_) => config.upgrade_command.as_deref().unwrap_or(APT_UPGRADE),
+        Command::Install(_) => install_command(config),
         Command::Shell(text) if config.allow_commands => text,
         Command::Shell(_) => {
             return Ok(RunCommandResponse {
                 outcome: Some(Outcome::Failure("`maintenance.allow_commands` is off".into())),
+                ..RunCommandResponse::default()
             });
         }
     };
@@ -91,6 +100,8 @@ pub(super) fn run_command(
     // reboot is worth repeating, so each of its attempts is a job of its own.
     let job = if is_reboot {
         format!("{}-reboot{}", request.started_ms, request.attempt)
+    } else if matches!(request.command, Some(Command::Install(_))) {
+        format!("{}-install", request.started_ms)
     } else {
         format!("{}-command", request.started_ms)
     };
@@ -107,7 +118,15 @@ pub(super) fn run_command(
         Some(CommandEnd::Interrupted { .. }) if is_reboot => None,
         end => end.map(Outcome::from),
     };
-    Ok(RunCommandResponse { outcome })
+    let agent_version = machine.about.capabilities.agent_version.clone();
+    Ok(RunCommandResponse { outcome, agent_version })
+}
+
+/// A node with an upgrade command of its own may not get its software from apt, or not the latest,
+/// so by default nothing is installed there.
+fn install_command(config: &MaintenanceConfig) -> &str {
+    let default = if config.upgrade_command.is_some() { "true" } else { APT_INSTALL };
+    config.install_command.as_deref().unwrap_or(default)
 }
 
 /// Starts `command`, unless this attempt has started before or any attempt of its job has
@@ -211,6 +230,17 @@ mod tests {
             ensure_started(dir, Attempt { job, number }, command, "node-1").unwrap()
         };
         std::iter::repeat_with(poll).take(3000).flatten().next().unwrap().into()
+    }
+
+    #[test]
+    fn apt_installs_dray_only_where_it_upgrades_the_machine() {
+        for (text, expected) in [
+            ("", APT_INSTALL),
+            ("upgrade_command = 'ansible-pull'", "true"),
+            ("upgrade_command = 'ansible-pull'\ninstall_command = 'own'", "own"),
+        ] {
+            assert_eq!(install_command(&toml::from_str(text).unwrap()), expected);
+        }
     }
 
     #[test]

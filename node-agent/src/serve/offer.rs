@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use dray_agent_core::identity::FileIdentity;
-use dray_agent_core::versions::VersionRange;
 use dray_migration::preflight::Blocker;
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
@@ -25,14 +24,14 @@ use crate::receive::{
     why_devices_change,
 };
 use crate::rpc;
-use crate::send::choose_version;
+use crate::transfer::version;
 
 /// How long a migration's source waits for the target node to answer a compatibility check. It is
 /// shorter than the time for which the scheduler waits for the source.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers a compatibility check as a migration's target: reports the task's requirements that this
-/// node doesn't meet, and the supported transfer protocol versions.
+/// node doesn't meet, and its version of the transfer protocol.
 pub(super) async fn handle_offer(
     machine: &Machine,
     assignment: Arc<Assignment>,
@@ -51,11 +50,16 @@ fn build_offer(
     assignment: &Assignment,
     request: &OfferRequest,
 ) -> Result<OfferResponse> {
+    let versions = Some(TransferVersions { oldest: version::own(), newest: version::own() });
+    // Another version's requirements may be unreadable, and that error would hide the reason.
+    if request.version != version::own() {
+        return Ok(OfferResponse { versions, ..OfferResponse::default() });
+    }
+
     let (demand, unmet) = check_requirements(machine, &assignment.volumes, &request.needs)?;
-    let VersionRange { oldest, newest } = crate::transfer::versions();
     let mut offer = OfferResponse {
         findings: unmet.iter().map(unmet_finding).collect(),
-        versions: Some(TransferVersions { oldest, newest }),
+        versions,
         stored_volume_bytes: stored_volume_bytes(machine, &assignment.volumes, &demand),
         vdso: dray_prerestore::vdso_image().unwrap_or_default().into(),
         ..OfferResponse::default()
@@ -110,7 +114,8 @@ pub(super) async fn query_target(
 ) -> (Vec<PreflightFinding>, u64) {
     let asked = async {
         let mut client = rpc::peer_client(machine, target, address)?;
-        let request = OfferRequest { needs: serde_json::to_vec(&inspection.demand)?.into() };
+        let needs = serde_json::to_vec(&inspection.demand)?.into();
+        let request = OfferRequest { needs, version: version::own() };
         let answer =
             timeout(OFFER_TIMEOUT, client.offer(request)).await.context("request timed out")?;
         Ok(answer
@@ -119,19 +124,20 @@ pub(super) async fn query_target(
     };
     let answer: Result<OfferResponse> = asked.await;
     let stored_bytes = answer.as_ref().map_or(0, |offer| offer.stored_volume_bytes);
-    (findings(answer, |offer| choose_version(&machine.config.name, target, offer)), stored_bytes)
+    let here = &machine.config.name;
+    (findings(answer, |offer| Ok(version::check_offer(here, target, offer)?)), stored_bytes)
 }
 
-/// Converts a target node's answer to a compatibility check into preflight findings. `choose`
-/// negotiates the transfer protocol version; if it fails, that blocks the migration.
+/// Converts a target node's answer to a compatibility check into preflight findings. `check`
+/// compares the transfer protocol version; if it fails, that blocks the migration.
 fn findings(
     answer: Result<OfferResponse>,
-    choose: impl FnOnce(&OfferResponse) -> Result<u32>,
+    check: impl FnOnce(&OfferResponse) -> Result<()>,
 ) -> Vec<PreflightFinding> {
     match answer {
         Ok(answer) => {
             let refused =
-                choose(&answer).err().map(|error| finding(Severity::Blocker, "OlderAgent", error));
+                check(&answer).err().map(|error| finding(Severity::Blocker, "OlderAgent", error));
             answer.findings.into_iter().chain(refused).collect()
         }
         Err(error) => {
@@ -198,11 +204,11 @@ mod tests {
 
         let offer =
             || Ok(OfferResponse { findings: vec![lacks.clone()], ..OfferResponse::default() });
-        assert_eq!(findings(offer(), |_| Ok(1)), std::slice::from_ref(&lacks));
+        assert_eq!(findings(offer(), |_| Ok(())), std::slice::from_ref(&lacks));
 
         let older = findings(offer(), |_| Err(anyhow!("too old"))).remove(1);
         assert_eq!((older.severity(), older.message.as_str()), (Severity::Blocker, "too old"));
-        let silent = findings(Err(anyhow!("no route")), |_| Ok(1)).remove(0);
+        let silent = findings(Err(anyhow!("no route")), |_| Ok(())).remove(0);
         assert_eq!(silent.severity(), Severity::Warning);
 
         assert!(silent.message.contains("failed to check") && silent.message.contains("no route"));

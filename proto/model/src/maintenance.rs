@@ -1,6 +1,8 @@
 //! Rolling maintenance: drains, patches and reboots the machines, one at a time.
 //!
 //! ```text
+//! in an upgrade, first for each node:
+//!   Waiting -> Installing -> Recovering
 //! for each node:
 //!   Waiting -> Draining -> Connections -> Command -> Rebooting -> Recovering -> Returning
 //! ```
@@ -39,6 +41,8 @@ pub enum MachineCommand {
     Reboot,
     /// A user's shell command, which the node must allow.
     Shell(String),
+    /// The node's `maintenance.install_command`.
+    Install,
 }
 
 /// The latest rolling maintenance.
@@ -51,7 +55,11 @@ pub struct Maintenance {
     pub nodes: Vec<NodeName>,
     /// The nodes that aren't done.
     pub pending: BTreeSet<NodeName>,
-    /// The step of the first pending node, and when it began.
+    /// The nodes on which an upgrade has yet to install Dray. No node is drained before that,
+    /// because tasks migrate only between agents of one release.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub pending_installs: BTreeSet<NodeName>,
+    /// The step of the current node, and when it began.
     pub step: MaintenanceStep,
     pub since_ms: u64,
     /// The Raft log index at which the step began or was resumed. An agent runs a command once for
@@ -64,7 +72,7 @@ pub struct Maintenance {
     pub boot_id: String,
     /// Whether the node was cordoned before its turn, and therefore stays so.
     pub was_cordoned: bool,
-    /// The tasks that were ready on the node when its drain began.
+    /// The tasks that were ready on the node when its drain or installation began.
     pub drained: BTreeSet<TaskId>,
 }
 
@@ -95,12 +103,24 @@ pub enum MaintenanceStep {
     Recovering,
     /// Uncordons the node, and waits for the drained tasks and for volume replicas.
     Returning,
+    /// Installs Dray while the node's tasks keep running.
+    Installing,
 }
 
 impl Maintenance {
     /// The node whose turn it is.
     pub fn current(&self) -> Option<&NodeName> {
-        self.nodes.iter().find(|node| self.pending.contains(*node))
+        self.nodes.iter().find(|node| self.remaining().contains(*node))
+    }
+
+    /// Whether this is an upgrade's first pass over the nodes, which only installs Dray.
+    pub fn is_installing(&self) -> bool {
+        !self.pending_installs.is_empty()
+    }
+
+    /// The nodes that haven't finished their turn in the current pass.
+    pub fn remaining(&self) -> &BTreeSet<NodeName> {
+        if self.is_installing() { &self.pending_installs } else { &self.pending }
     }
 
     pub fn is_finished(&self) -> bool {
@@ -115,10 +135,13 @@ impl Maintenance {
     /// The step after the current one, or `None` if the node's turn ends.
     pub fn next_step(&self) -> Option<MaintenanceStep> {
         use MaintenanceStep::{
-            Command, Connections, Draining, Rebooting, Recovering, Returning, Waiting,
+            Command, Connections, Draining, Installing, Rebooting, Recovering, Returning, Waiting,
         };
 
         match self.step {
+            Waiting if self.is_installing() => Some(Installing),
+            Installing => Some(Recovering),
+            Recovering if self.is_installing() => None,
             Waiting => Some(Draining),
             Draining => Some(Connections),
             Connections if self.spec.command.is_some() => Some(Command),

@@ -312,6 +312,12 @@ pub fn is_older(target: &str, source: &str) -> bool {
     release(target) < release(source)
 }
 
+/// Whether two agents' releases differ in major or minor version, so that tasks can't migrate
+/// between them. An empty version differs from none.
+pub fn is_other_release(one: &str, other: &str) -> bool {
+    !one.is_empty() && !other.is_empty() && release(one) != release(other)
+}
+
 fn release(version: &str) -> (u32, u32) {
     let begin = version.find(|c: char| c.is_ascii_digit()).unwrap_or(version.len());
     let mut numbers = version[begin..].split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);

@@ -120,6 +120,7 @@ fn refuses_connections(state: &State, node: &NodeName) -> bool {
         // on to the reboot.
         MaintenanceStep::Command | MaintenanceStep::Rebooting => true,
         MaintenanceStep::Waiting
+        | MaintenanceStep::Installing
         | MaintenanceStep::Draining
         | MaintenanceStep::Recovering
         | MaintenanceStep::Returning => false,

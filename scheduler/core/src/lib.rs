@@ -40,6 +40,7 @@ pub mod state;
 #[cfg(test)]
 mod testing;
 pub mod trust;
+pub mod upgrade;
 pub mod version;
 pub mod volume_replication;
 pub mod witness;

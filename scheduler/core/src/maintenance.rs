@@ -123,6 +123,20 @@ pub fn blocker(
         .or_else(|| stuck_tasks(state, spec, name, observed))
 }
 
+/// Returns why Dray can't be installed on a node now, if it can't. That restarts the machine's
+/// scheduler, but leaves its tasks where they are.
+fn install_blocker(
+    state: &State,
+    spec: &MaintenanceSpec,
+    node: &Node,
+    observed: &Observation,
+) -> Option<String> {
+    if !node.is_responsive() {
+        return Some(format!("{} doesn't respond", node.name));
+    }
+    quorum_blocker(state, spec, node, observed).or_else(|| broken_machine(state))
+}
+
 /// Describes the tasks that couldn't leave a node if its turn began now.
 fn stuck_tasks(
     state: &State,
@@ -226,8 +240,17 @@ pub fn question(
     running: &Maintenance,
     observed: &Observation,
 ) -> Option<AgentQuestion> {
-    let node = state.node(running.current()?).filter(|node| node.draining)?;
+    let node = state.node(running.current()?)?;
     match running.step {
+        MaintenanceStep::Installing => match quorum_blocker(state, &running.spec, node, observed) {
+            Some(_) => None,
+            None => Some(AgentQuestion::Run(MachineCommand::Install)),
+        },
+        MaintenanceStep::Connections | MaintenanceStep::Command | MaintenanceStep::Rebooting
+            if !node.draining =>
+        {
+            None
+        }
         // Don't start a command or a reboot if a task is back on the node, or the quorum is at
         // risk.
         MaintenanceStep::Command | MaintenanceStep::Rebooting
@@ -314,8 +337,11 @@ fn leader_to_hand_over_to(
         MaintenanceStep::Rebooting | MaintenanceStep::Recovering | MaintenanceStep::Returning
     );
     let own = scheduler_on(state, node).filter(|own| *own == observed.leader && !is_back)?;
-    let pending: BTreeSet<u64> =
-        running.pending.iter().filter_map(|name| scheduler_on(state, state.node(name)?)).collect();
+    let pending: BTreeSet<u64> = running
+        .remaining()
+        .iter()
+        .filter_map(|name| scheduler_on(state, state.node(name)?))
+        .collect();
     substitutes(state, own, observed).min_by_key(|id| pending.contains(id))
 }
 
@@ -331,6 +357,18 @@ fn step_status(
     let spec = &running.spec;
 
     match running.step {
+        MaintenanceStep::Waiting if running.is_installing() => {
+            install_blocker(state, spec, node, observed)
+                .map_or(StepStatus::Done, StepStatus::Blocked)
+        }
+        MaintenanceStep::Installing => install_status(state, spec, node, observed),
+        // The node still has its tasks, which the new agent must have taken over.
+        MaintenanceStep::Recovering if running.is_installing() => {
+            reason_node_not_recovered(state, node, observed, now_ms)
+                .or_else(|| reason_workloads_not_recovered(state, running, now_ms))
+                .map_or(StepStatus::Done, StepStatus::Waiting)
+        }
+
         MaintenanceStep::Waiting => match blocker(state, spec, node, observed) {
             Some(why) => blocked_unless_awaiting_budget(state, node, why),
             None => StepStatus::Done,
@@ -362,6 +400,25 @@ fn step_status(
         }
         MaintenanceStep::Connections | MaintenanceStep::Command => {
             status_from_answer(state, running, node, observed, now_ms)
+        }
+    }
+}
+
+/// Returns the status of the installation of Dray, during which the node's agent restarts.
+fn install_status(
+    state: &State,
+    spec: &MaintenanceSpec,
+    node: &Node,
+    observed: &Observation,
+) -> StepStatus {
+    let name = &node.name;
+    match &observed.answer {
+        Some(AgentAnswer::Done) => StepStatus::Done,
+        Some(AgentAnswer::Failed(why)) => StepStatus::Failed(format!("on {name}: {why}")),
+        Some(AgentAnswer::Busy(activity)) => StepStatus::Waiting(activity.clone()),
+        Some(AgentAnswer::HookPending(_)) | None => {
+            let hazard = quorum_blocker(state, spec, node, observed);
+            StepStatus::Waiting(hazard.unwrap_or_else(|| format!("{name} doesn't respond")))
         }
     }
 }
@@ -464,7 +521,7 @@ fn broken_machine(state: &State) -> Option<String> {
     let mut done = open
         .nodes
         .iter()
-        .filter(|name| !open.pending.contains(*name))
+        .filter(|name| !open.remaining().contains(*name))
         .filter_map(|name| state.node(name));
     let name =
         &done.find(|node| !node.is_responsive() || state.blocking_fault(node).is_some())?.name;

@@ -298,6 +298,9 @@ fn check_node_and_capacity(
     }
 
     if let Some(restore) = &needs.restore {
+        if needs.source_node.is_some() {
+            params::check_release(&restore.source, &node.info.capabilities)?;
+        }
         params::check_target(restore, &node.info.capabilities)?;
     }
     // A task can't return to a node that has yet to clean up after migrating it away.

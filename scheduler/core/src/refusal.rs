@@ -513,6 +513,11 @@ pub enum PlacementBlocker {
     /// CRIU.
     #[error("node's CRIU {has} is older than the source's {needs}")]
     OlderCriu { has: String, needs: String },
+    #[error(
+        "node runs Dray {has} and the source {needs}, but tasks migrate only within a release; \
+         upgrade Dray on the older node, which needs no drain"
+    )]
+    OtherRelease { has: String, needs: String },
     /// The target node lacks CPU features of the migration's source node, which the application may
     /// have detected at startup.
     #[error("node lacks CPU features of the source: {lacks}")]

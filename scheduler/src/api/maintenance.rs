@@ -13,6 +13,7 @@ use dray_scheduler_core::command::MaintenanceChange;
 use dray_scheduler_core::maintenance::{
     Observation, blocker, order, scheduler_on, shutdown_progress, stopped_tasks,
 };
+use dray_scheduler_core::upgrade::before_drains;
 use dray_scheduler_core::{Op, Refusal, State};
 use tonic::{Request, Response, Status};
 use wire::maintenance_service_server::MaintenanceService;
@@ -194,6 +195,7 @@ fn forecast(
     seen: &Observation,
     is_dry_run: bool,
 ) -> Vec<Forecast> {
+    let state = &before_drains(state, spec, nodes);
     let mut forecasts = Vec::new();
     for name in nodes {
         let blocker = state.node(name).and_then(|node| blocker(state, spec, node, seen));
@@ -282,10 +284,14 @@ fn render_machine(
 ) -> wire::MaintenanceMachine {
     let step = if !maintenance.pending.contains(name) {
         wire::MaintenanceStep::Done
-    } else if maintenance.current() == Some(name) {
-        render_step(maintenance.step)
-    } else {
+    } else if !maintenance.remaining().contains(name) {
+        wire::MaintenanceStep::Installed
+    } else if maintenance.current() != Some(name) {
         wire::MaintenanceStep::Waiting
+    } else if maintenance.is_installing() && maintenance.step == MaintenanceStep::Recovering {
+        wire::MaintenanceStep::Installing
+    } else {
+        render_step(maintenance.step)
     };
     let scheduler = state.node(name).and_then(|node| scheduler_on(state, node));
 
@@ -303,6 +309,7 @@ fn render_machine(
 fn render_step(step: MaintenanceStep) -> wire::MaintenanceStep {
     match step {
         MaintenanceStep::Waiting => wire::MaintenanceStep::Waiting,
+        MaintenanceStep::Installing => wire::MaintenanceStep::Installing,
         MaintenanceStep::Draining => wire::MaintenanceStep::Draining,
         MaintenanceStep::Connections => wire::MaintenanceStep::Connections,
         MaintenanceStep::Command => wire::MaintenanceStep::Command,

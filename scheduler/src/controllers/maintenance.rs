@@ -153,7 +153,9 @@ impl MaintenanceController {
         node: &Node,
         command: MachineCommand,
     ) -> Option<AgentAnswer> {
+        let is_install = command == MachineCommand::Install;
         let command = match command {
+            MachineCommand::Install => run_command_request::Command::Install(true),
             MachineCommand::Upgrade => run_command_request::Command::Upgrade(true),
             MachineCommand::Reboot => {
                 run_command_request::Command::RebootFrom(running.boot_id.clone())
@@ -171,6 +173,12 @@ impl MaintenanceController {
 
         Some(match response.outcome {
             None => AgentAnswer::Busy(format!("the command is still running on {}", node.name)),
+            // Until the new agent has registered, the node's record shows the old one's health.
+            Some(run_command_response::Outcome::Succeeded(_))
+                if is_install && response.agent_version != node.info.capabilities.agent_version =>
+            {
+                AgentAnswer::Busy(format!("waiting for the new agent of {} to register", node.name))
+            }
             Some(run_command_response::Outcome::Succeeded(_)) => AgentAnswer::Done,
             Some(run_command_response::Outcome::Failure(why)) => AgentAnswer::Failed(why),
         })

@@ -47,8 +47,9 @@ Examples:
   # Upgrade one zone, without reboots
   clusterctl cluster upgrade -l zone=a --no-reboot
 
-Each node runs its own `maintenance.upgrade_command`, by default `apt-get update` and
-`apt-get upgrade`.";
+Tasks migrate only between nodes of one release. So each node first installs Dray in place, with
+its `maintenance.install_command`. Then each is drained, and runs its `maintenance.upgrade_command`.
+Both use apt by default.";
 
 pub(super) const MAINTENANCE_HELP: &str = "\
 Examples:
@@ -383,10 +384,12 @@ async fn poll_until_stopped(client: &Client, out: &mut Printer) -> Result<Mainte
     }
 }
 
-/// Formats the step of the first machine that isn't done, as `[NUMBER/TOTAL] NODE: STEP`.
+/// Formats the step of the machine whose turn it is, as `[NUMBER/TOTAL] NODE: STEP`.
 fn format_current_step(maintenance: &Maintenance) -> Option<String> {
     let machines = &maintenance.machines;
-    let index = machines.iter().position(|machine| machine.step() != MaintenanceStep::Done)?;
+    let index = machines.iter().position(|machine| {
+        !matches!(machine.step(), MaintenanceStep::Done | MaintenanceStep::Installed)
+    })?;
     let machine = &machines[index];
     let step = enum_name::of(machine.step());
     Some(format!("[{}/{}] {}: {step}", index + 1, machines.len(), machine.node))

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use dray_model::ids::NodeName;
+use dray_model::ids::{NodeName, TaskId};
 use dray_model::maintenance::{Maintenance, MaintenancePhase, MaintenanceSpec, MaintenanceStep};
 use dray_model::node::PlannedOutage;
 
@@ -15,6 +15,7 @@ use crate::command::MaintenanceChange;
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::upgrade::installs_first;
 
 /// Applies a user's or the leader's change to the cluster's one maintenance.
 pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult {
@@ -80,13 +81,17 @@ fn start(
     }
 
     state.info(&cluster_object(), "MaintenanceStarted", format!("nodes: {}", nodes.len()));
+    let pending: BTreeSet<_> = nodes.iter().cloned().collect();
+    let pending_installs =
+        if installs_first(state, spec, nodes) { pending.clone() } else { BTreeSet::new() };
     // `enter_step` fills in the times and the attempt.
     let maintenance = Maintenance {
         spec: spec.clone(),
         started_ms: state.clock_ms(),
         phase: MaintenancePhase::Running,
         nodes: nodes.to_vec(),
-        pending: nodes.iter().cloned().collect(),
+        pending,
+        pending_installs,
         step: MaintenanceStep::Waiting,
         since_ms: 0,
         attempt: 0,
@@ -120,9 +125,10 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     let attempt = open.attempt;
 
     // If somebody has uncordoned the node meanwhile, it may have tasks again, so its turn starts
-    // over. That is unnecessary once its command and reboot are done.
+    // over. That is unnecessary once its command and reboot are done, and for an installation.
     let node = open.current().and_then(|name| state.node(name));
     let starts_over = node.is_some_and(|node| !node.draining)
+        && !open.is_installing()
         && !matches!(step, MaintenanceStep::Recovering | MaintenanceStep::Returning);
 
     if has_failed
@@ -183,8 +189,7 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
             // Remember what the step `Returning` needs: whether the node is to stay cordoned, and
             // which tasks must be ready again.
             running.was_cordoned = node.cordoned;
-            let ready = state.tasks_on(&name).filter(|task| task.observed.is_ready());
-            running.drained = ready.map(|task| task.id.clone()).collect();
+            running.drained = ready_tasks(state, &name);
             draining::drain(state, &name)?;
             state.edit_node(&name, |node| {
                 node.outage = Some(PlannedOutage { allow_stop: running.spec.allow_stop })
@@ -195,6 +200,7 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
         MaintenanceStep::Command | MaintenanceStep::Rebooting if !node.draining => {
             return Err(stale_assumption(format!("{name} is drained")));
         }
+        MaintenanceStep::Installing => running.drained = ready_tasks(state, &name),
         MaintenanceStep::Returning => return_to_service(state, &running),
         // Remember the boot ID, because a different one will show that the node has rebooted.
         MaintenanceStep::Rebooting => running.boot_id = node.info.boot_id,
@@ -207,8 +213,18 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
     Ok(enter_step(state, running, next_step))
 }
 
+fn ready_tasks(state: &State, node: &NodeName) -> BTreeSet<TaskId> {
+    let ready = state.tasks_on(node).filter(|task| task.observed.is_ready());
+    ready.map(|task| task.id.clone()).collect()
+}
+
 /// Ends a node's turn, and the whole maintenance if that node was the last.
 fn finish_node(state: &mut State, mut running: Maintenance, name: &NodeName) -> Maintenance {
+    if running.pending_installs.remove(name) {
+        state.info(name, "Installed", "the node is healthy after the installation of Dray");
+        return enter_step(state, running, MaintenanceStep::Waiting);
+    }
+
     let note = if running.was_cordoned { "; it stays cordoned, as it was before" } else { "" };
     state.info(name, "Maintained", format!("the node's maintenance is complete{note}"));
 

@@ -42,7 +42,7 @@ pub(super) fn create(
         return Err(Refusal::invalid("tasks", "must not be empty"));
     }
 
-    let checked = check_migrations(ClusterSnapshot::new(state), tasks, overrides, selection)?;
+    let checked = check_migrations(ClusterSnapshot::for_apply(state), tasks, overrides, selection)?;
     let ids = put_group(state, checked, |_| reason)?;
     Ok(Reply::Migrations { ids })
 }
@@ -92,7 +92,7 @@ fn possible_migrations(
         .filter_map(|other| state.task(&other.task))
         .collect();
 
-    let mut snapshot = ClusterSnapshot::new(state);
+    let mut snapshot = ClusterSnapshot::for_apply(state);
     let overrides = MigrationOverrides::default();
     let mut members = Vec::new();
     let mut next = Some(task);

@@ -167,6 +167,9 @@ pub(crate) fn migration_constraints<'a>(
     // A task with a CPU baseline uses only that baseline's features, so the target needn't have the
     // source's other ones.
     restore.source.cpu_features.limit_to(template.cpu_baseline);
+    if snapshot.ignores_releases {
+        restore.source.agent_version.clear();
+    }
 
     let mut needs = TaskRequirements::to_migrate(state, task, template, restore);
     needs.volumes = snapshot.volumes(task);

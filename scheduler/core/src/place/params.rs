@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dray_model::migration::{DirtyTracking, MigrationParams};
-use dray_model::node::{Capabilities, is_older};
+use dray_model::node::{Capabilities, is_older, is_other_release};
 use dray_model::spec::{MigrationMode, MigrationPolicy, OnTimeout};
 
 use super::RestoreRequirements;
@@ -68,6 +68,21 @@ fn millis(duration: Duration) -> u64 {
 /// Returns the best dirty page tracking method that both nodes support.
 pub(crate) fn best_tracking(source: &Capabilities, target: &Capabilities) -> DirtyTracking {
     source.dirty_tracking.intersection(&target.dirty_tracking).max().copied().unwrap_or_default()
+}
+
+/// Checks that the agents of two nodes have the same transfer protocol. A checkpoint doesn't need
+/// that.
+pub(super) fn check_release(
+    source: &Capabilities,
+    target: &Capabilities,
+) -> Result<(), PlacementBlocker> {
+    if is_other_release(&source.agent_version, &target.agent_version) {
+        return Err(PlacementBlocker::OtherRelease {
+            has: target.agent_version.clone(),
+            needs: source.agent_version.clone(),
+        });
+    }
+    Ok(())
 }
 
 /// Checks that a node can restore a task that was dumped on another node.

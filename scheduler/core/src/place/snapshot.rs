@@ -14,6 +14,7 @@ use dray_model::{DesiredState, MigrationPhase, Node, Task};
 use super::VolumeTransfer;
 use crate::load::{ClusterLoad, Demand, NodeLoad};
 use crate::state::{NodeAllocation, Reservation, ResourceClaim, State, disk};
+use crate::version::ClusterVersion;
 
 /// The cluster state and measured load, with the changes planned so far applied on top.
 #[derive(Debug, Clone)]
@@ -36,6 +37,8 @@ pub struct ClusterSnapshot<'a> {
     removed: BTreeSet<TaskId>,
     /// How often no room could be made for a task.
     pub(super) failed_searches: u32,
+    /// Whether a migration's target may have another release of Dray than its source.
+    pub(super) ignores_releases: bool,
     now_ms: u64,
 }
 
@@ -52,6 +55,13 @@ impl<'a> ClusterSnapshot<'a> {
         static UNKNOWN: ClusterLoad =
             ClusterLoad { nodes: BTreeMap::new(), tasks: Vec::new(), last_migration: None };
         ClusterSnapshot::with_loads(state, &UNKNOWN)
+    }
+
+    /// Creates the view against which a log entry's migrations are checked. Schedulers of release
+    /// 1.0 accept a migration between releases, and all schedulers must apply an entry alike.
+    pub(crate) fn for_apply(state: &'a State) -> ClusterSnapshot<'a> {
+        let ignores_releases = state.cluster_version() < ClusterVersion::V2;
+        ClusterSnapshot { ignores_releases, ..ClusterSnapshot::new(state) }
     }
 
     /// Creates a view of the cluster with measured node and task loads, and no planned changes.
@@ -75,6 +85,7 @@ impl<'a> ClusterSnapshot<'a> {
             has_marked_stopping: false,
             removed: BTreeSet::new(),
             failed_searches: 0,
+            ignores_releases: false,
             now_ms: state.clock_ms(),
         };
         snapshot.move_loads_of_new_migrations();

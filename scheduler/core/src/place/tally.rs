@@ -59,6 +59,9 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
         PlacementBlocker::Label { label } => (5, format!("without label {label}")),
         PlacementBlocker::NoCriu => (6, "without CRIU".into()),
         PlacementBlocker::OlderCriu { .. } => (7, "with an older CRIU".into()),
+        PlacementBlocker::OtherRelease { has, needs } => {
+            (7, format!("with Dray {has} instead of the source's {needs} (upgrade the older)"))
+        }
         PlacementBlocker::CpuFeatures { lacks } => (8, format!("without CPU features {lacks}")),
         PlacementBlocker::NoDirtyTracking => {
             (9, "without a dirty page tracking method in common with the source".into())

@@ -105,6 +105,7 @@ scripts!(
     maintenance,
     maintenance_connections,
     maintenance_shutdown,
+    maintenance_upgrade,
     shutdown,
     balancing,
     blockers,

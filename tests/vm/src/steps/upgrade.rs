@@ -1,5 +1,5 @@
 //! Rolling upgrade test: upgrades one VM at a time to a simulated next release, following
-//! `docs/install.md`, while a task with a connected client migrates between old and new agents.
+//! `docs/install.md`, while a task with a connected client migrates between agents of one release.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
@@ -9,16 +9,16 @@ use crate::counter::GuestCounter;
 use crate::payload::MOUNT;
 use crate::steps::{TASK, VmTestEnv, client_summary, migration_summary, redis_address};
 
-/// The task's migration targets after each VM's upgrade: to a new agent and back to an old one,
-/// then to the second upgraded VM, then to the last.
+/// The task's migration targets after each VM's upgrade: between the old agents, between the new
+/// ones once its own is upgraded, and then to the last.
 const TARGETS_AFTER_UPGRADE: [&[&str]; 3] =
-    [&["machine-1", "machine-3"], &["machine-2"], &["machine-3"]];
+    [&["machine-3", "machine-2"], &["machine-1"], &["machine-3"]];
 
 pub(crate) fn upgrades(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     let task = cluster.await_running(TASK, None)?;
     let counter = GuestCounter::start(cluster.guest(3)?, redis_address(task.ip))?;
-    let mut moves = Vec::new();
+    let mut moves = Vec::from_iter(migrate_to(cluster, "machine-2")?);
     for (machine, way) in (1..).zip(TARGETS_AFTER_UPGRADE) {
         let (name, value) = dray_e2e::cluster::SIMULATE_NEXT;
         for service in ["dray-scheduler", "dray-node-agent"] {
@@ -61,7 +61,7 @@ fn await_cluster_version(cluster: &VmCluster) -> Result<()> {
     wait::until_ok("the cluster version to increase", LONG_TIMEOUT, || {
         let status = cluster.ctl("cluster status -o json")?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
-        ensure!(status["clusterVersion"] == 2, "{status}");
+        ensure!(status["clusterVersion"] == 3, "{status}");
         Ok(())
     })
 }

@@ -2,19 +2,23 @@
 
 use std::time::Duration;
 
+use dray_model::NodeName;
 use dray_model::maintenance::{MachineCommand, MaintenancePhase, MaintenanceSpec};
 use dray_scheduler_core::Op;
 use dray_scheduler_core::command::MaintenanceChange;
 use dray_scheduler_core::maintenance::{
-    AgentAnswer, MaintenanceAction, Observation, decide, order, question,
+    AgentAnswer, MaintenanceAction, Observation, blocker, decide, order, question,
 };
+use dray_scheduler_core::upgrade::before_drains;
 
 use super::{Harness, ScriptArgs};
 use crate::show;
 
 impl Harness {
     /// ```text
-    /// maintain start [upgrade=yes cut=yes], maintain pause|resume|cancel
+    /// maintain start [upgrade=yes cut=yes nodes=A,..], maintain pause|resume|cancel
+    /// maintain plan [..]          what would block each node's drain
+    /// maintain release NODE VERSION   the node's agent restarts with another release
     /// tick [done|busy|failed]     the leader decides once, with this answer from the agent, and the state is printed
     /// shutdown NODE               whether a node that shuts down stops waiting for its drain
     /// ```
@@ -27,11 +31,22 @@ impl Harness {
             )];
         }
 
+        match args.positional.get(1).copied() {
+            Some("plan") => return self.maintenance_blockers(args),
+            Some("release") => {
+                let name: NodeName = args.at(2).parse().unwrap();
+                let mut info = Box::new(self.state.node(&name).unwrap().info.clone());
+                info.capabilities.agent_version = args.at(3).into();
+                return show::result(&self.apply(None, Op::RegisterNode { name, info }));
+            }
+            _ => {}
+        }
+
         let change = match (args.at(0), args.positional.get(1).copied()) {
             ("tick", answer) => self.tick(answer),
             (_, Some("start")) => Some(MaintenanceChange::Start {
                 spec: spec(args),
-                nodes: order(&self.state, self.state.nodes().values()),
+                nodes: self.maintenance_order(args),
             }),
             (_, Some("pause")) => Some(MaintenanceChange::Pause),
             (_, Some("resume")) => Some(MaintenanceChange::Resume),
@@ -53,6 +68,21 @@ impl Harness {
         }));
 
         printed
+    }
+
+    fn maintenance_order(&self, args: &ScriptArgs<'_>) -> Vec<NodeName> {
+        let selected = self.state.nodes().values().filter(|node| {
+            args.key("nodes").is_none_or(|names| names.split(',').any(|n| n == node.name.as_str()))
+        });
+        order(&self.state, selected)
+    }
+
+    fn maintenance_blockers(&self, args: &ScriptArgs<'_>) -> Vec<String> {
+        let spec = spec(args);
+        let names = self.maintenance_order(args);
+        let state = before_drains(&self.state, &spec, &names);
+        let nodes = names.iter().filter_map(|name| state.node(name));
+        nodes.filter_map(|node| blocker(&state, &spec, node, &Observation::default())).collect()
     }
 
     fn tick(&self, answer: Option<&str>) -> Option<MaintenanceChange> {
