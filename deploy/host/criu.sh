@@ -7,7 +7,7 @@
 # packages that were unpacked.
 
 readonly criu_prefix=${DRAY_CRIU_PREFIX:-/opt/dray/criu}
-readonly criu_suites=(sid trixie)
+readonly criu_suites=(sid)
 readonly criu_packages=${BASH_SOURCE[0]%/*}/criu-packages.txt
 # Mirrors drop a package once it is superseded. This is Debian's archive on the day of criu-packages.txt.
 readonly criu_snapshot=https://snapshot.debian.org/archive/debian/20261030T120000Z
@@ -16,7 +16,7 @@ readonly criu_snapshot=https://snapshot.debian.org/archive/debian/20261030T12000
 probe_criu() {
     local reason version
     version=$(criu_version "$1")
-    [[ ${version%%.*} -ge 4 ]] || { echo "Dray needs CRIU 4.0 or newer"; return 1; }
+    is_at_least "$version" 4.2 || { echo "Dray needs CRIU 4.2 or newer"; return 1; }
     # `clusterctl doctor` unpacks these scripts into /var/tmp, which may be mounted with noexec.
     if ! reason=$(bash "${BASH_SOURCE[0]%/*}/probe-criu.sh" "$1" 2>&1); then
         tr '\n' ' ' <<<"$reason" | cut -c -240

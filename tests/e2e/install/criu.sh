@@ -23,7 +23,8 @@ dpkg-deb -Znone --build package forged/criu_4+b1.deb >/dev/null
 
 printf '#!/bin/sh\nexec %s "$@"\n' "$real" >working
 printf '#!/bin/sh\n[ "$1" != restore ] && exec %s "$@"\n' "$real" >broken
-chmod +x working broken
+printf '#!/bin/sh\n[ "$1" != --version ] && exec %s "$@"\necho Version: 4.1.1\n' "$real" >old
+chmod +x working broken old
 
 # Runs the setup with the system's CRIU $1 and the archives $2..., without a Debian mirror.
 setup() (
@@ -40,6 +41,9 @@ setup() (
 set -x
 output=$(setup broken forged)
 [[ $output == *'right checksum'*'restore of an open TCP connection failed'*PROBLEM* && ! -e installed ]]
+
+output=$(setup old missing)
+[[ $output == *'needs CRIU 4.2 or newer'*PROBLEM* && ! -e installed ]]
 
 output=$(setup working missing)
 [[ $output == *'not the tested build'* && $output != *PROBLEM* && -L installed/criu ]]

@@ -18,8 +18,8 @@ pub const CRIU_PATH_ENV: &str = "DRAY_CRIU";
 const CRIU_INSTALL_PATHS: [&str; 3] =
     ["/usr/lib/dray/criu/criu", "/usr/local/lib/dray/criu/criu", "/opt/dray/criu/criu"];
 
-/// The oldest CRIU version with the notifications and options that this crate uses.
-const CRIU_VERSION_MIN: CriuVersion = CriuVersion { major: 4, minor: 0, sublevel: 0 };
+/// The oldest CRIU version that reads images as their validation does.
+const CRIU_VERSION_MIN: CriuVersion = CriuVersion { major: 4, minor: 2, sublevel: 0 };
 
 /// The CRIU that is installed on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -120,16 +120,11 @@ fn present_runs<'a>(
 ) -> Result<Vec<Range<u64>>, ImageValidationError> {
     let mut present = Vec::new();
     let mut previous_end = 0;
-    // CRIU before 4.2 reads only the legacy count, so it must see the same runs, or no page at all.
-    let mut legacy_counts_agree = true;
-    let mut legacy_counts_are_zero = true;
 
     for run in runs {
         let run = run?;
-        let legacy_count = run.legacy_count()?;
-        let count = run.count()?.unwrap_or(legacy_count);
-        legacy_counts_agree &= legacy_count == count;
-        legacy_counts_are_zero &= legacy_count == 0;
+        // A checkpoint that CRIU 4.1 or older has written has only the legacy count.
+        let count = run.count()?.unwrap_or(run.legacy_count()?);
 
         let start = run.start()?;
         let end = count.checked_mul(PAGE_BYTES).and_then(|bytes| start.checked_add(bytes));
@@ -143,7 +138,6 @@ fn present_runs<'a>(
         }
     }
 
-    require!(legacy_counts_agree || legacy_counts_are_zero, "a pagemap has ambiguous page counts");
     Ok(present)
 }
 
@@ -243,12 +237,11 @@ mod tests {
         let without_flags = [(1, 2, None, None), (3, 1, Some(0), None), (8, 1, present, None)];
         assert_eq!(present_pages(&without_flags), Some(vec![(1, 3), (8, 9)]));
         assert_eq!(present_pages(&[(1, 0, present, Some(2))]), Some(vec![(1, 3)]));
+        assert_eq!(present_pages(&[(1, 5, present, Some(1))]), Some(vec![(1, 2)]));
 
         for forged in [
             [(8, 1, present, None), (1, 1, present, None)],
             [(1, 2, present, None), (2, 1, present, None)],
-            [(1, 5, present, Some(1)), (8, 1, present, Some(1))],
-            [(1, 0, present, Some(1)), (8, 1, present, None)],
             [(1, 0, present, Some(1)), (8, 0, present, Some(u64::MAX))],
         ] {
             assert_eq!(present_pages(&forged), None, "{forged:?}");
