@@ -4,6 +4,8 @@
 //! instead. Entries aren't synced: they survive a crash of the scheduler, but a power loss can take
 //! the last seconds.
 
+mod adopted;
+
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -182,9 +184,13 @@ impl Directory {
             *bytes_by_user.entry(entry.user).or_default() += bytes;
         }
 
-        let others = self.files()?.into_iter().rev().filter(|other| *other != path);
-        for expired in others.skip(DAYS_KEPT - 1) {
+        let others: Vec<_> =
+            self.files()?.into_iter().rev().filter(|other| *other != path).collect();
+        for expired in others.iter().skip(DAYS_KEPT - 1) {
             fs::remove_file(expired)?;
+        }
+        if others.len() >= DAYS_KEPT {
+            self.expire_adopted(&others[DAYS_KEPT - 2])?;
         }
 
         Ok(Day { path, file, bytes_by_user })
@@ -197,16 +203,30 @@ impl Directory {
         mut take: impl FnMut(wire::AuditEntry) -> bool,
     ) -> io::Result<()> {
         let first = self.path(request.since.us());
-        for path in self.files()?.into_iter().filter(|path| *path >= first) {
-            for entry in entries(&path)? {
-                let entry = wire::AuditEntry::from(entry?.0);
-                let is_selected = request.user.is_empty() || entry.user == request.user;
-                if is_selected && entry.at.us() >= request.since.us() && !take(entry) {
-                    return Ok(());
-                }
+        let mut logs = vec![self.files()?];
+        logs.extend(self.files_with(adopted::EXTENSION)?.into_iter().map(|path| vec![path]));
+
+        let mut sources = Vec::new();
+        for mut paths in logs {
+            paths.retain(|path| *path >= first);
+            sources.push(entries_of(paths).peekable());
+        }
+
+        loop {
+            // An error counts as the earliest, so that it ends the scan.
+            let times = sources.iter_mut().filter_map(|source| {
+                Some((source.peek()?.as_ref().map_or(0, |entry| entry.at.us()), source))
+            });
+            let earliest = times.min_by_key(|(at_us, _)| *at_us);
+            let Some(entry) = earliest.and_then(|(_, source)| source.next()).transpose()? else {
+                return Ok(());
+            };
+
+            let is_selected = request.user.is_empty() || entry.user == request.user;
+            if is_selected && entry.at.us() >= request.since.us() && !take(entry) {
+                return Ok(());
             }
         }
-        Ok(())
     }
 
     fn path(&self, at_us: u64) -> PathBuf {
@@ -216,14 +236,29 @@ impl Directory {
 
     /// Returns the log's files, oldest first.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
+        self.files_with("jsonl")
+    }
+
+    fn files_with(&self, extension: &str) -> io::Result<Vec<PathBuf>> {
         let mut paths = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             found => found?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
         };
-        paths.retain(|path| path.extension().is_some_and(|extension| extension == "jsonl"));
+        paths.retain(|path| path.extension().is_some_and(|own| own == extension));
         paths.sort();
         Ok(paths)
     }
+}
+
+/// Iterates over the entries of consecutive files, which are opened one at a time.
+fn entries_of(paths: Vec<PathBuf>) -> impl Iterator<Item = io::Result<wire::AuditEntry>> {
+    paths.into_iter().flat_map(|path| {
+        let (entries, error) = match entries(&path) {
+            Ok(entries) => (Some(entries), None),
+            Err(error) => (None, Some(Err(error))),
+        };
+        entries.into_iter().flatten().chain(error).map(|entry| Ok(entry?.0.into()))
+    })
 }
 
 /// Iterates over a file's entries and their sizes. Skips what a failed write has left.
@@ -290,6 +325,31 @@ mod tests {
         assert_eq!(users(&log, 0), ["ann", "eve", "bob", "eve"]);
 
         assert_eq!(users(&log, 2), ["eve"]);
+    }
+
+    #[test]
+    fn adopted_log_is_merged_and_expires_with_its_day() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = writer(dir.path());
+        let entry = |user: &str, day: u64| {
+            let at = from_us(day * DAY_US + 1);
+            Ok(wire::AuditEntry { user: user.into(), at, ..Default::default() })
+        };
+        append(&mut log, "own", 1, 2).unwrap();
+
+        let broken = [entry("lost", 1), Err(io::ErrorKind::TimedOut.into())];
+        log.dir.adopt(2, broken.into_iter(), 4 * DAY_US).unwrap_err();
+        log.dir.adopt(3, [entry("ann", 1), entry("bob", 3)].into_iter(), 4 * DAY_US).unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+        assert_eq!(users(&log, 0), ["ann", "own", "bob"]);
+        assert_eq!(users(&log, 3), ["bob"]);
+
+        for day in 4..4 + DAYS_KEPT as u64 {
+            append(&mut log, "own", 1, day).unwrap();
+        }
+        assert_eq!(users(&log, 0)[0], "ann");
+        append(&mut log, "own", 1, 1000).unwrap();
+        assert_eq!(users(&log, 0), ["own"; DAYS_KEPT]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Merges the audit logs of all schedulers.
+//! Merges the audit logs of all schedulers, and hands over that of a scheduler that is removed.
 
+use dray_proto::internal::AdoptAuditLogRequest;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::status::{Reason, cause};
 use dray_proto::time::WireTime;
@@ -37,15 +38,51 @@ impl Api {
                 source.next = source.entries.try_next().await;
             }
 
+            // After a removal that had to be repeated, two schedulers may have the same entries.
+            let mut previous = None;
             while let Some(source) = earliest(&mut sources) {
                 let read_ahead = source.entries.try_next().await;
-                if let Ok(Some(entry)) = std::mem::replace(&mut source.next, read_ahead) {
+                if let Ok(Some(entry)) = std::mem::replace(&mut source.next, read_ahead)
+                    && previous.as_ref() != Some(&entry)
+                {
+                    previous = Some(entry.clone());
                     out.send(entry).await?;
                 }
             }
 
             check_complete(&sources)
         })
+    }
+
+    /// Has the first of `heirs` that can do so copy the audit log of scheduler `id`.
+    pub(super) async fn hand_over_audit_log(&self, id: u64, heirs: &[u64]) -> Result<(), Status> {
+        let mut failures = Vec::new();
+        for &heir in heirs {
+            match self.copy_audit_log(id, heir).await {
+                Ok(()) => return Ok(()),
+                Err(status) => failures.push(format!("scheduler {heir}: {}", cause(&status))),
+            }
+        }
+
+        Err(Reason::MembershipRefused.status(format!(
+            "scheduler {id} was not removed, because its audit log would be lost: no other \
+             scheduler could copy it ({}); retry, or stop scheduler {id} first, whose data \
+             directory then keeps the log",
+            failures.join("; ")
+        )))
+    }
+
+    async fn copy_audit_log(&self, id: u64, heir: u64) -> Result<(), Status> {
+        if heir == self.cluster.id() {
+            let entries = self.audit_log_of(id, ExportAuditLogRequest::default());
+            let adopted = self.audit.adopt(id, entries).await;
+            return adopted.map_err(|error| Status::internal(error.to_string()));
+        }
+
+        let channel = self.cluster.channel(heir);
+        let channel = channel.ok_or_else(|| Status::unavailable("its address is unknown"))?;
+        let request = AdoptAuditLogRequest { scheduler: id };
+        RaftServiceClient::new(channel).adopt_audit_log(request).await.map(drop)
     }
 
     fn audit_log_of(&self, id: u64, request: ExportAuditLogRequest) -> ResponseStream<AuditEntry> {

@@ -12,6 +12,7 @@ use dray_scheduler_core::{ClusterVersion, Op};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::access::objects_of;
 use super::error::parse_field;
 use super::{Api, WriteOptions};
 use crate::cluster::membership::{is_removal, timing_difference};
@@ -141,9 +142,20 @@ impl Api {
         self.read_barrier().await?;
         let cluster_id = self.cluster.cluster_id();
         let statuses = self.cluster.statuses().await;
-        let unavailable =
-            statuses.iter().filter(|one| one.cluster_id != cluster_id).map(|one| one.id).collect();
+        let (available, unavailable): (Vec<_>, Vec<_>) =
+            statuses.iter().partition(|one| one.cluster_id == cluster_id);
+        let unavailable = unavailable.iter().map(|one| one.id).collect();
         let op = Op::ChangeMembership(MembershipChange::Remove { id, unavailable });
+
+        if !validate_only && available.iter().any(|one| one.id == id) {
+            // This call's own audit entry comes first, because it may be in the log that is copied.
+            self.authorize(&objects_of(&op), "").await?;
+            self.write(op.clone(), WriteOptions::without_request_id(true)).await?;
+            let heirs: Vec<_> =
+                available.iter().map(|one| one.id).filter(|one| *one != id).collect();
+            self.hand_over_audit_log(id, &heirs).await?;
+        }
+
         let written = self.write(op, WriteOptions { request_id, validate_only }).await;
         let has_leader = !self.cluster.is_cut_off();
         let (state, _) = written.map_err(|error| removal_error(error, id, has_leader))?;

@@ -1,15 +1,17 @@
 //! The `Raft` gRPC service, which schedulers call on each other.
 
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
+use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::raft_service_server::{self, RaftServiceServer};
 use dray_proto::internal::{
-    InitializeRequest, InitializeResponse, RaftFrame, RaftSendResponse, RaftStatusRequest,
-    SubmitRequest, SubmitResponse, TransfersRequest, UsageRequest, VoterStatus,
+    AdoptAuditLogRequest, AdoptAuditLogResponse, InitializeRequest, InitializeResponse, RaftFrame,
+    RaftSendResponse, RaftStatusRequest, SubmitRequest, SubmitResponse, TransfersRequest,
+    UsageRequest, VoterStatus,
 };
 use dray_proto::messages::{NodeUsageReport, TransferProgress};
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::{AuditEntry, ExportAuditLogRequest};
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Interceptor;
@@ -123,6 +125,22 @@ impl raft_service_server::RaftService for RaftService {
     ) -> RpcResult<Self::ReadAuditLogStream> {
         self.require_member(&request)?;
         Ok(Response::new(self.audit.read(request.into_inner())))
+    }
+
+    async fn adopt_audit_log(
+        &self,
+        request: Request<AdoptAuditLogRequest>,
+    ) -> RpcResult<AdoptAuditLogResponse> {
+        self.require_member(&request)?;
+        let id = request.into_inner().scheduler;
+        let channel = self.cluster.channel(id);
+        let channel = channel.ok_or_else(|| Status::unavailable("its address is unknown"))?;
+
+        let everything = ExportAuditLogRequest::default();
+        let entries = RaftServiceClient::new(channel).read_audit_log(everything).await?;
+        let adopted = self.audit.adopt(id, entries.into_inner().boxed()).await;
+        adopted.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(AdoptAuditLogResponse {}))
     }
 
     async fn raft_status(&self, request: Request<RaftStatusRequest>) -> RpcResult<VoterStatus> {

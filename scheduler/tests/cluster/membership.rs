@@ -9,6 +9,7 @@ use dray_proto::{internal, v1 as wire};
 use futures::stream;
 use tokio_stream::StreamExt as _;
 use wire::cluster_service_client::ClusterServiceClient;
+use wire::user_service_client::UserServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
 use crate::lab::{
@@ -70,6 +71,36 @@ async fn removal_ends_an_open_raft_stream() {
     };
     let (sent, ()) = tokio::join!(tokio::time::timeout(TEST_TIMEOUT, client.send(frames)), remove);
     assert_refused(sent.unwrap(), Reason::SchedulerRemoved, "was removed");
+}
+
+/// Scheduler 3 is removed through itself, and then its heir through another.
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_log_outlives_its_schedulers() {
+    let mut lab = TestCluster::start();
+    lab.leader().await;
+    for id in 1..=3 {
+        apply(&lab, id, &format!("through-{id}")).await;
+    }
+
+    for (old, through) in [(3, 3), (1, 2)] {
+        lab.remove(old, through).await.unwrap();
+        lab.kill(old);
+    }
+
+    let request = wire::ExportAuditLogRequest::default();
+    let export = UserServiceClient::new(lab.admin(2)).export_audit_log(request).await;
+    let entries: Vec<_> = export.unwrap().into_inner().map(Result::unwrap).collect().await;
+    let calls: Vec<_> = entries
+        .iter()
+        .filter(|entry| entry.error.is_empty())
+        .filter(|entry| ["PutWorkload", "RemoveScheduler"].contains(&entry.call.as_str()))
+        .map(|entry| format!("{} {}", entry.scheduler, entry.call))
+        .collect();
+    let removals = ["3 RemoveScheduler", "2 RemoveScheduler"];
+    assert_eq!(
+        calls,
+        [&["1 PutWorkload", "2 PutWorkload", "3 PutWorkload"][..], &removals].concat()
+    );
 }
 
 /// Scheduler 2 comes back with the data of a later cluster, which has removed its own scheduler 1.

@@ -94,6 +94,7 @@ install() {
     ssh root@192.0.2.4 clusterctl join <token
     # A machine doesn't get the cluster key by posing as a scheduler that is down.
     ssh root@192.0.2.3 systemctl stop dray-scheduler
+    refused 'the only copy of its scheduler' clusterctl node remove c
     ssh root@192.0.2.4 "printf 'id = 3\nlisten = \"192.0.2.4:7000\"' >/etc/dray/scheduler.toml"
     clusterctl node add root@192.0.2.4
     [[ ! -e d/lib/dray-scheduler-key ]]

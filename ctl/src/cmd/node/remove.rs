@@ -84,6 +84,7 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         && !args.force
     {
         check_volumes_can_migrate(machine, node.as_ref()).await?;
+        check_audit_log_can_be_copied(machine, scheduler_id, &status)?;
     }
 
     if let Some(node) = &node {
@@ -119,6 +120,22 @@ async fn check_volumes_can_migrate(machine: &Machine, node: Option<&Node>) -> Re
         !machine.has_volumes().await?,
         "{machine} has volumes that may be newer than any copy; start its agent, so that they can \
          migrate, or add --force"
+    );
+    Ok(())
+}
+
+/// Fails if the machine has a scheduler that doesn't respond. Only one that does hands its audit
+/// log to another when it is removed.
+fn check_audit_log_can_be_copied(
+    machine: &Machine,
+    scheduler_id: Option<u64>,
+    status: &Cluster,
+) -> Result<()> {
+    let scheduler = status.schedulers.iter().find(|member| Some(member.id) == scheduler_id);
+    ensure!(
+        scheduler.is_none_or(|scheduler| scheduler.reachable),
+        "{machine} has the only copy of its scheduler's audit log; start the scheduler, so that \
+         another can take the log over, or add --force"
     );
     Ok(())
 }
