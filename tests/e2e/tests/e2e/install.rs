@@ -33,6 +33,13 @@ fn campaign_schedulers_move_under_a_client() -> Result<()> {
 }
 
 #[test]
+fn purge_keeps_volumes() -> Result<()> {
+    let status = Command::new(repository().join("tests/e2e/install/purge.sh")).status()?;
+    ensure!(status.success(), "the purge deleted too much or too little");
+    Ok(())
+}
+
+#[test]
 fn accidents_lose_no_volume() -> Result<()> {
     run("accidents")
 }
