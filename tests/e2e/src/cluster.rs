@@ -31,6 +31,8 @@ use crate::{process, short_or_full, wait};
 
 /// Timeout for operations that should complete promptly.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a migration to end, and so for it to reach any of its steps.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a client stops even if its test hangs. Longer than any test takes.
 const CLIENT_TIME_LIMIT: Duration = Duration::from_secs(60 * 60);
 /// Number of lines of each daemon's log to print when a test fails.
@@ -563,7 +565,7 @@ impl Cluster {
 
     /// Waits up to a minute until a migration has completed or aborted.
     pub fn wait_for_migration(&self, name: &str) -> Result<Migration> {
-        wait::until(&format!("migration {name} to finish"), Duration::from_secs(60), || {
+        wait::until(&format!("migration {name} to finish"), MIGRATION_TIMEOUT, || {
             let found = self.migrations()?.into_iter().find(|migration| migration.name == name);
             let migration = found.with_context(|| format!("migration {name} not found"))?;
             ensure!(migration.is_finished(), "migration is in phase {}", migration.phase);

@@ -7,7 +7,6 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
@@ -170,10 +169,10 @@ impl Failpoint {
         Ok(failpoint)
     }
 
-    /// Waits up to 20 s until the agent hits the failpoint.
+    /// Waits until the agent hits the failpoint, for as long as a migration may take.
     pub fn wait_reached(&self) -> Result<()> {
         let mark = self.marker_path();
-        crate::wait::until(&mark.display().to_string(), Duration::from_secs(20), || {
+        crate::wait::until(&mark.display().to_string(), super::MIGRATION_TIMEOUT, || {
             Ok(mark.exists().then_some(()))
         })
     }

@@ -16,6 +16,8 @@ use serde_json::json;
 use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Some cases first spawn thousands of processes, which takes long on a busy machine.
+const START_TIMEOUT: Duration = Duration::from_secs(150);
 
 #[test]
 fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
@@ -570,6 +572,9 @@ fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
     let manifest = json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": name}, "spec": spec});
     cluster.apply(&manifest.to_string())?;
     let task = format!("{name}-0");
+    wait::until(&format!("{task} to start"), START_TIMEOUT, || {
+        last_round(cluster, &task).map(Some)
+    })?;
     wait_for_self_checks(cluster, &task).map(|()| task)
 }
 
@@ -578,8 +583,12 @@ fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
 fn wait_for_self_checks(cluster: &Cluster, task: &str) -> Result<()> {
     let mut first = None;
     wait::until(&format!("{task} to make progress"), WAIT_TIMEOUT, || {
-        let log = cluster.ctl(&["logs", task, "--tail", "12"])?;
-        let round: u32 = log.lines().last().and_then(|line| line.parse().ok()).context(log)?;
+        let round = last_round(cluster, task)?;
         Ok((round >= *first.get_or_insert(round) + 5).then_some(()))
     })
+}
+
+fn last_round(cluster: &Cluster, task: &str) -> Result<u32> {
+    let log = cluster.ctl(&["logs", task, "--tail", "12"])?;
+    log.lines().last().and_then(|line| line.parse().ok()).context(log)
 }
