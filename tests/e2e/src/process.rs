@@ -185,11 +185,10 @@ pub fn is_dying(pid: i32) -> bool {
     ended || (pending("SigPnd:") | pending("ShdPnd:")) & (1 << 8) != 0
 }
 
-/// Returns whether the freezer has stopped a process's whole cgroup. Also true if the process has
-/// exited.
+/// Returns whether the freezer has stopped a process's whole cgroup, and the process is alive.
 #[must_use]
 pub fn is_frozen(pid: i32) -> bool {
-    freezer_has(pid, ("freezer.state", "FROZEN"), ("cgroup.events", "frozen 1"))
+    freezer_has(pid, ("freezer.state", "FROZEN"), ("cgroup.events", "frozen 1")) && !is_dying(pid)
 }
 
 /// Returns whether a process's cgroup has been told to freeze. Also true if the process has exited.

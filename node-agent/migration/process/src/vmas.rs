@@ -132,15 +132,18 @@ mod tests {
     /// Runs only as root on a kernel with BTF. All supported kernels have the VMA iterator.
     #[test]
     fn iterator_passes_self_test() {
-        if fs::exists("/sys/kernel/btf/vmlinux").unwrap() && nix::unistd::geteuid().is_root() {
-            ensure_flags_understood().unwrap();
+        if !fs::exists("/sys/kernel/btf/vmlinux").unwrap() || !nix::unistd::geteuid().is_root() {
+            eprintln!("skipped: loading the BPF program needs root, and a kernel with BTF");
+            return;
         }
+        ensure_flags_understood().unwrap();
     }
 
     /// The agent has such a mapping on Debian 13. Runs only as root.
     #[test]
     fn droppable_mapping_passes_self_test() {
         if !nix::unistd::geteuid().is_root() {
+            eprintln!("skipped: only root may load BPF programs");
             return;
         }
 

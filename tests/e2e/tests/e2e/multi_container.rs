@@ -122,10 +122,15 @@ fn migrate_with_crash(cluster: &Cluster, task: &str, point: FaultPoint) -> Resul
 
     let on_source =
         cluster.processes_of(task)?.into_iter().filter(|((node, _), _)| *node == source);
-    ensure!(
-        on_source.flat_map(|(_, pids)| pids).all(process::is_frozen),
-        "a container isn't frozen"
-    );
+    let pids: Vec<i32> = on_source.flat_map(|(_, pids)| pids).collect();
+    if point.is_on_source() {
+        ensure!(pids.len() >= 2, "a container has no process: {pids:?}");
+        ensure!(pids.into_iter().all(process::is_frozen), "a container isn't frozen");
+    } else {
+        // After the commit, the source kills its processes.
+        ensure!(pids.into_iter().all(process::is_set_to_freeze), "a container has resumed");
+    }
+
     cluster.kill(node)?;
     drop(failpoint);
     cluster.up()?;

@@ -99,6 +99,7 @@ fn shared_memory_is_tracked_into_the_freeze() -> Result<()> {
     const SCRIPT: &str = include_str!("pre_restore/tracked_memfd.py");
 
     if DirtyTracking::detect() != DirtyTracking::WriteProtect {
+        eprintln!("skipped: this kernel has no asynchronous write protection");
         return Ok(());
     }
 

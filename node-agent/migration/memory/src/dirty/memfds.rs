@@ -416,10 +416,13 @@ mod tests {
     /// Runs only as root, because nobody else may follow the links in `map_files`.
     #[test]
     fn lease_that_only_a_mapping_keeps_is_not_broken() {
-        if rustix::process::geteuid().is_root() {
-            // System call 9 is mmap(2), here with `PROT_READ` and `MAP_SHARED`.
-            check_lease_survives("syscall(9, 0, 4096, 1, 1, 0, 0) != -1 or die $!; close STDIN");
+        if !rustix::process::geteuid().is_root() {
+            eprintln!("skipped: only root may follow the links in map_files");
+            return;
         }
+
+        // System call 9 is mmap(2), here with `PROT_READ` and `MAP_SHARED`.
+        check_lease_survives("syscall(9, 0, 4096, 1, 1, 0, 0) != -1 or die $!; close STDIN");
     }
 
     /// A reference would keep a closed memfd in the task's memory, and a mapping would fill holes

@@ -190,6 +190,7 @@ mod tests {
     #[test]
     fn lease_on_a_file_that_has_replaced_a_segment_is_not_waited_for() {
         if !rustix::process::geteuid().is_root() {
+            eprintln!("skipped: only root may follow the links in map_files");
             return;
         }
 
