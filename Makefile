@@ -126,10 +126,10 @@ fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
-test: ## unit, simulation and end-to-end tests, with a short run of each campaign (SLOW=1 adds tests/slow.txt)
+test: ## unit, simulation and end-to-end tests, with a short run of each campaign (SLOW=1 adds tests/slow.txt; so do TIER=crates, and TIER=end-to-end with PART=K/N)
 	@$(call preflight,10)
 	+$(call overlap,test-binaries test-files)
-	$(AS_ROOT) tests/run.sh $(if $(SLOW),--with-slow)
+	$(AS_ROOT) tests/run.sh $(if $(SLOW)$(TIER),--with-slow) $(TIER) $(PART)
 
 test-binaries: packages crates
 	cargo build --locked --workspace --bins --tests
@@ -142,20 +142,23 @@ test-files: packages
 test-unit: ## the tests of the decisions, the API's types and the libraries, and the simulation; needs no root and installs nothing
 	tests/run.sh --unit
 
-# `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
-test-all: export DRAY_FULL_TESTS := 1
-test-all: export PROPTEST_CASES := 256
-test-all: SLOW := 1
-test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-dist test-vm test-stock ## everything, also what takes hours
+.PHONY: test-release
+test-all: ## every kind of test, in parts of under an hour; continues where it has stopped (PARTS=NAMES runs only those; tests/README.md)
+	@$(call preflight,10)
+	tests/parts.sh $(or $(PARTS),--all)
 
-test-criu: test ## the end-to-end tests again, with CRIU for each `clusterctl migrate` that names no engine
-	DRAY_TEST_ENGINE=criu $(AS_ROOT) cargo test --locked --workspace --test e2e -- --skip pre_restore::
+test-release: ## `make test-all`, and the parts that only a release needs
+	@$(call preflight,10)
+	tests/parts.sh --release
 
-campaigns: test-files ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
+test-criu: test-binaries test-files ## the end-to-end tests of migrations again, with CRIU for each `clusterctl migrate` that names no engine
+	DRAY_TEST_ENGINE=criu $(AS_ROOT) cargo nextest run --locked --workspace --profile criu
+
+campaigns: test-files ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation (PART=K/N)
 	deploy/host/install-tools.sh mkfs.xfs:xfsprogs
-	cargo test --locked --release --workspace --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
-	$(AS_ROOT) cargo test --locked --release --workspace --test e2e -- --ignored --test-threads 1 campaign_
+	$(AS_ROOT) cargo nextest run --locked --release --workspace --test seeds --test e2e --run-ignored only --test-threads 1 \
+		$(if $(PART),--partition slice:$(PART)) campaign_
 
 test-api: images api-tools ## the Go example, and schemathesis against the OpenAPI file
 	deploy/host/install-tools.sh go:golang-go protoc-gen-go protoc-gen-go-grpc golang-google-grpc-dev golang-github-golang-protobuf-1-5-dev
@@ -163,13 +166,14 @@ test-api: images api-tools ## the Go example, and schemathesis against the OpenA
 	cargo build --locked $(BINARIES)
 	$(AS_ROOT) cargo test --locked --workspace --test e2e -- --ignored api::
 
-test-upgrade: images ## upgrade a running cluster from an earlier commit (UPGRADE_FROM=COMMIT), and to a simulated next release, under clients
+test-upgrade: images ## upgrade a running cluster from the last release (or UPGRADE_FROM=COMMIT) and restore what that has stored; upgrade to a simulated next release
+	deploy/host/install-tools.sh restic
 	cargo build --locked $(BINARIES)
 	DRAY_EARLIER_BINARIES=$$(tests/build-commit.sh $(UPGRADE_FROM)) && export DRAY_EARLIER_BINARIES \
 		&& $(AS_ROOT) cargo test --locked --workspace --test upgrade -- --test-threads 1
 
-test-vm: images caddy ## whole machines in QEMU: Debian 12 and 13 with their kernels, soft-dirty, power loss, reboots (TIER=kernel, cluster or reboot; DEBIAN=12 or 13)
-	$(AS_ROOT) tests/vm/run.sh $(TIER) $(if $(DEBIAN),--debian $(DEBIAN))
+test-vm: images caddy ## whole machines in QEMU: Debian 12 and 13 with their kernels, soft-dirty, power loss, reboots (TIER=kernel, cluster or reboot; DEBIAN=12 or 13; PART=K/N of the kernel tier)
+	$(AS_ROOT) tests/vm/run.sh $(TIER) $(if $(DEBIAN),--debian $(DEBIAN)) $(if $(PART),--part $(PART))
 
 test-stock: packages ## `make demo` and `make test` as a user of minimal Debian systems and a simulated Ubuntu (QUICK=1 compiles nothing; SYSTEMS=debian12, debian13 or ubuntu)
 	$(AS_ROOT) tests/stock.sh $(if $(QUICK),--quick) $(SYSTEMS)

@@ -1,4 +1,4 @@
-# `make test-all`, `make check-macos` and `make advisories`, in parts, because GitHub ends a job after six hours.
+# The parts of `make test-all`, side by side, and `make check-macos` and `make advisories`.
 name: Nightly
 
 on:
@@ -13,43 +13,35 @@ concurrency:
   group: nightly-${{ github.ref }}
 
 jobs:
-  campaign:
-    name: make ${{ matrix.targets }}
+  list:
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 5
+    outputs:
+      targets: ${{ steps.list.outputs.targets }}
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - id: list
+        run: |
+          targets=$(tests/parts.sh --list | jq --raw-input --null-input --compact-output \
+            '[inputs | "test-all PARTS=\(.)"] + ["check-macos", "advisories"]')
+          echo "targets=$targets" >>"$GITHUB_OUTPUT"
+
+  part:
+    name: make ${{ matrix.targets }}
+    needs: list
+    runs-on: ubuntu-24.04
+    # A part takes under an hour, but its builds can take as long.
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        targets:
-          - test-criu SLOW=1 # includes `make test`
-          - test-api
-          - test-upgrade
-          - test-dist
-          - programs
-          - sim
-          - soak
-          - campaigns
-          - fuzz
-          - test-vm TIER=kernel
-          - test-vm TIER=cluster DEBIAN=12
-          - test-vm TIER=cluster DEBIAN=13
-          - test-vm TIER=reboot
-          - test-stock QUICK=1
-          - check-macos
-          - advisories
+        targets: ${{ fromJSON(needs.list.outputs.targets) }}
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
           # `make test-upgrade` builds an earlier commit.
           fetch-depth: 0
-      - run: .github/in-debian.sh make ${{ matrix.targets }} DRAY_FULL_TESTS=1 PROPTEST_CASES=256
-      - name: Keep the inputs that crashed a fuzz target
-        if: failure() && matrix.targets == 'fuzz'
-        uses: actions/upload-artifact@v6
-        with:
-          name: fuzz
-          path: |
-            target/fuzz/*/log
-            target/fuzz/*/*-*
-            !target/fuzz/build
+      - run: .github/in-debian.sh make ${{ matrix.targets }}

@@ -11,6 +11,7 @@ use dray_vm::cluster::VmCluster;
 use dray_vm::counter;
 use dray_vm::machine::{Debian, VmPaths, VmSpec};
 use dray_vm::payload::{self, PayloadContents, TestBinary};
+use dray_vm::steps::part::Part;
 use dray_vm::steps::{self, TestStep, VmTestEnv, kernel};
 
 /// Test Dray on QEMU virtual machines
@@ -40,6 +41,9 @@ enum Command {
         /// Run only the setup steps and the steps whose name contains WORD
         #[arg(long, value_name = "WORD")]
         only: Vec<String>,
+        /// Run only the Kth of N parts of the kernel tier
+        #[arg(long, value_name = "K/N", default_value = "1/1")]
+        part: Part,
         /// Keep the VMs running after a failure, until you press Enter
         #[arg(long)]
         hold: bool,
@@ -106,8 +110,12 @@ impl Tier {
 
 fn main() -> Result<()> {
     match Arguments::parse().command {
-        Command::Run { tier, debian, repository, tests, only, hold } => {
-            run(tier, debian, &repository, tests.as_deref(), &only, hold)
+        Command::Run { tier, debian, repository, tests, only, part, hold } => {
+            ensure!(
+                part == Part::WHOLE || matches!(tier, Tier::Kernel),
+                "only the kernel tier has parts, because the others' steps depend on each other"
+            );
+            run(tier, debian, &repository, tests.as_deref(), &only, part, hold)
         }
         Command::Count { address, stop, tally } => counter::count(address, &stop, &tally),
     }
@@ -120,6 +128,7 @@ fn run(
     repository: &Path,
     tests: Option<&Path>,
     only: &[String],
+    part: Part,
     hold: bool,
 ) -> Result<()> {
     let started = Instant::now();
@@ -128,6 +137,7 @@ fn run(
         .tempdir()
         .context("failed to create a temporary directory")?;
     let mut lab = prepare(tier.size(), debian, repository, tests, dir.path())?;
+    lab.part = part;
     let machines = lab.cluster.machines.len();
     println!(
         "vm: {machines} machines are up ({})",
@@ -138,7 +148,8 @@ fn run(
     let mut failed = 0;
     for (number, step) in tier.steps().iter().enumerate() {
         let wanted = only.is_empty() || only.iter().any(|word| step.name.contains(word));
-        match number < tier.setup_steps() || wanted {
+        let is_in_part = part.includes(number) || step.name == kernel::CRATES_STEP;
+        match number < tier.setup_steps() || (wanted && is_in_part) {
             true if run_step(&mut lab, step) => passed += 1,
             true if number < tier.setup_steps() => {
                 anyhow::bail!("the other steps depend on this one")
@@ -210,7 +221,14 @@ fn prepare(
     };
     payload::build(&contents, &paths.payload)?;
     let cluster = VmCluster::boot(&paths, size)?;
-    Ok(VmTestEnv { cluster, tests, debian, images, repository: repository.to_owned() })
+    Ok(VmTestEnv {
+        cluster,
+        tests,
+        debian,
+        images,
+        repository: repository.to_owned(),
+        part: Part::WHOLE,
+    })
 }
 
 fn built_tests(messages: &Path) -> Result<Vec<TestBinary>> {

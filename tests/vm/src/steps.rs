@@ -4,6 +4,7 @@
 pub mod cross_kernel;
 pub mod identity;
 pub mod kernel;
+pub mod part;
 pub mod power;
 pub mod reach;
 pub mod reboot;
@@ -34,6 +35,8 @@ pub struct VmTestEnv {
     pub images: std::path::PathBuf,
     /// Root directory of the repository that everything was built in.
     pub repository: std::path::PathBuf,
+    /// Which share of the kernel tier runs.
+    pub part: part::Part,
 }
 
 /// One named test step.
@@ -91,7 +94,7 @@ pub const STEPS: [TestStep; 18] = [
         name: "a CPU baseline lets tasks migrate to an older CPU",
         run: reach::cpu_baseline,
     },
-    TestStep { name: "a rotation, a removal and a purge leave nothing behind", run: purges },
+    TestStep { name: "a rotation, a removal and a purge leave only volumes", run: purges },
 ];
 
 /// The task that the steps migrate.
@@ -139,7 +142,10 @@ fn purges(lab: &mut VmTestEnv) -> Result<String> {
         cluster.migrate(TASK, "machine-2")?;
     }
 
-    cluster.guest(2)?.run("dpkg --purge dray dray-criu clusterctl", LONG_TIMEOUT)?;
+    let purge = "set -e; cd /var/lib/dray; mkdir -p volumes; touch volumes/kept; cd /
+        dpkg --purge dray dray-criu clusterctl
+        cd /var/lib/dray; test -e volumes/kept; rm -r volumes format; cd /; rmdir /var/lib/dray";
+    cluster.guest(2)?.run(purge, LONG_TIMEOUT)?;
     let find = "find /etc /usr /var/lib /run -xdev \\( -path /run/systemd -o -name '*.service.d' \\) -prune -o \
             \\( -name '*dray*' -o -name 'clusterctl*' \\) -print
         pgrep -l 'dray|redis|shim'; nft list tables; ip -o link | grep -E 'dray|: dv'; grep /dray/ /proc/mounts; true";

@@ -16,11 +16,14 @@ use crate::steps::{TestStep, VmTestEnv};
 pub(crate) const ENVIRONMENT_STEP: &str =
     "the VM runs Debian's stock kernel, systemd and cgroup v2 only";
 
+/// Name of the step that runs the crates' tests. Every part of the tier has a share of them.
+pub const CRATES_STEP: &str = "the kernel crates' own tests pass on this kernel";
+
 /// The steps of the single-VM tier, in order.
 pub const STEPS: [TestStep; 8] = [
     TestStep { name: ENVIRONMENT_STEP, run: check_environment },
     TestStep { name: "clusterctl doctor finds all runtime requirements", run: check_host_setup },
-    TestStep { name: "the kernel crates' own tests pass on this kernel", run: kernel_tests },
+    TestStep { name: CRATES_STEP, run: kernel_tests },
     TestStep {
         name: "pre-copy with soft-dirty bits migrates 16 MiB and 256 MiB",
         run: migrates_with_soft_dirty,
@@ -99,30 +102,40 @@ fn link_helper_binaries(lab: &VmTestEnv) -> Result<()> {
 
 fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
     let guest = lab.cluster.guest(1)?;
-    let mut passed = 0;
-    let mut failures = Vec::new();
+    let mut commands = Vec::new();
     for test in lab.tests.iter().filter(|test| !test.is_helper && test.name != CLUSTER_TESTS) {
-        for part in test_commands(lab, &test.name)? {
-            // QEMU is slow, so run tests serially and skip performance tests. Also skip the docs
-            // test: the VM has no `docs/`.
-            let command = format!(
-                "{MOUNT}/tests/{part} --test-threads 1 --skip performance:: --skip \
-                 compatibility_doc"
-            );
-            let output = guest.try_run(&as_service(&command), TEST_BINARY_TIMEOUT)?;
-            let ok = output.text.lines().filter(|line| line.ends_with("... ok")).count();
-            passed += ok;
-            println!("vm:         {part}: {ok} tests");
+        commands.extend(test_commands(lab, &test.name)?);
+    }
+    // Cargo lists the binaries in the order in which their builds have ended.
+    commands.sort();
 
-            if output.status != 0 {
-                println!("{}", output.text);
-                failures.push(part);
-            }
+    let mut passed = 0;
+    let mut skipped = 0;
+    let mut failures = Vec::new();
+    for (_, tests) in commands.into_iter().enumerate().filter(|(at, _)| lab.part.includes(*at)) {
+        // QEMU is slow, so run tests serially and skip performance tests. Also skip the docs test:
+        // the VM has no `docs/`.
+        let command = format!(
+            "{MOUNT}/tests/{tests} --test-threads 1 --show-output --skip performance:: --skip \
+             compatibility_doc"
+        );
+        let output = guest.try_run(&as_service(&command), TEST_BINARY_TIMEOUT)?;
+        let ok = output.text.lines().filter(|line| line.ends_with("... ok")).count();
+        passed += ok;
+        println!("vm:         {tests}: {ok} tests");
+        for line in output.text.lines().filter(|line| line.starts_with("skipped: ")) {
+            skipped += 1;
+            println!("vm:             {line}");
+        }
+
+        if output.status != 0 {
+            println!("{}", output.text);
+            failures.push(tests);
         }
     }
 
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    Ok(format!("{passed} tests"))
+    Ok(format!("{} tests, and {skipped} skipped", passed.saturating_sub(skipped)))
 }
 
 /// Returns the commands that run all tests of a binary. Slow binaries get one command per test, to
