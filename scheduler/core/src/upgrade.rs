@@ -44,3 +44,53 @@ pub fn before_drains(state: &State, spec: &MaintenanceSpec, nodes: &[NodeName]) 
     }
     draft
 }
+
+#[cfg(test)]
+mod tests {
+    use dray_model::maintenance::MaintenanceStep;
+    use dray_model::{MigrationReason, TaskPhase};
+
+    use super::*;
+    use crate::command::{MaintenanceChange, Op};
+    use crate::place::{ClusterSnapshot, choose_targets};
+    use crate::testing;
+
+    /// Schedulers of release 1.0 apply the same log, and know nothing of this module.
+    #[test]
+    fn first_cluster_version_applies_entries_as_release_1_0_does() {
+        let mut state = testing::cluster(2);
+        state.set_cluster_version(ClusterVersion::FIRST);
+        testing::import_image(&mut state);
+        let (task, source) = testing::place_task(&mut state, "web-0", testing::workload_spec());
+        state.edit_task(&task, |task| task.observed.phase = TaskPhase::Running);
+        let target: NodeName = "node-2".parse().unwrap();
+        for (node, release) in [(&source, "1.0.0"), (&target, "1.1.0")] {
+            state.edit_node(node, |node| node.info.capabilities.agent_version = release.into());
+        }
+
+        let tasks = BTreeSet::from([task]);
+        let chosen = choose_targets(ClusterSnapshot::new(&state), &tasks, &Default::default());
+        assert!(chosen.unwrap_err().to_string().contains("with Dray 1.1.0"));
+        let migrate = Op::CreateMigration {
+            tasks,
+            target: Some(target.clone()),
+            overrides: Box::default(),
+            reason: MigrationReason::User,
+            chosen: None,
+        };
+        testing::run(&mut state, migrate).unwrap();
+
+        let spec = MaintenanceSpec {
+            command: Some(MachineCommand::Upgrade),
+            reboot: true,
+            step_timeout: Default::default(),
+            connections_timeout: Default::default(),
+            cut_connections: false,
+            allow_outage: false,
+            allow_stop: false,
+        };
+        let start = MaintenanceChange::Start { spec, nodes: vec![source, target] };
+        testing::run(&mut state, Op::Maintain(start)).unwrap();
+        assert_eq!(state.maintenance().unwrap().next_step(), Some(MaintenanceStep::Draining));
+    }
+}
