@@ -32,6 +32,8 @@ pub(crate) fn trial_of(task: &TaskAssignment) -> Result<TaskAssignment> {
     let mut trial = TaskAssignment { epoch: TRIAL_EPOCH, ..task.clone() };
     for volume in &mut trial.volumes {
         volume.dir = format!("{VOLUME_PREFIX}{}", volume.dir).parse()?;
+        // Nothing writes to the copy, so it needs only the space of its data.
+        volume.reserved_bytes = 0;
     }
     Ok(trial)
 }

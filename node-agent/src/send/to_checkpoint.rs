@@ -7,6 +7,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_agent_core::InstanceEvent;
 use dray_host::clock::unix_us;
+use dray_image::DiskReserve;
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::InstanceId;
@@ -112,7 +113,8 @@ impl CheckpointJob<'_> {
 
         // A thread plays the migration's target, and writes what it receives to the file.
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
-        let writing = spawn_blocking(move || write_as_target(writer, messages, &responses));
+        let disk = source.machine.limits.reserve.clone();
+        let writing = spawn_blocking(move || write_as_target(writer, &disk, messages, &responses));
 
         let request = TransferRequest {
             params,
@@ -261,11 +263,12 @@ fn frozen_at_us(stats: &MigrationStats) -> Option<u64> {
 /// migration's target would. Errors are also reported to the code that sends the messages.
 fn write_as_target(
     mut writer: CheckpointWriter,
+    disk: &DiskReserve,
     mut messages: CheckpointMessages,
     responses: &ResponseSender<MigrateResponse>,
 ) -> Result<CheckpointWriter> {
     let runtime = Handle::current();
-    let done = write_all(&mut writer, &mut messages, &|response| {
+    let done = write_all(&mut writer, disk, &mut messages, &|response| {
         // The send fails only if the sending side has already aborted.
         let _ = runtime.block_on(responses.send(Ok(MigrateResponse { message: Some(response) })));
     });
@@ -279,6 +282,7 @@ fn write_as_target(
 /// sender waits for a migration's target to answer some of them, so this answers in its place.
 fn write_all(
     writer: &mut CheckpointWriter,
+    disk: &DiskReserve,
     messages: &mut CheckpointMessages,
     respond: &dyn Fn(migrate_response::Message),
 ) -> Result<()> {
@@ -290,6 +294,7 @@ fn write_all(
             bail!(failure);
         }
 
+        disk.check()?;
         writer.put(request)?;
         match message {
             Some(Message::Round(round)) => {

@@ -181,6 +181,7 @@ async fn fetch(
         bytes_left = bytes_left
             .checked_sub(chunk.data.len() as u64)
             .context("peer sent more data than the checkpoint file's size")?;
+        checkpoints.machine.limits.reserve.check()?;
         tokio::task::block_in_place(|| output.write_all(&chunk.data))
             .context("failed to write the checkpoint file")?;
     }

@@ -111,6 +111,10 @@ fn neighbors_leave_a_thin_volume_its_reservation() -> Result<()> {
             Ok(())
         })?;
 
+        let checkpoint = ["checkpoint", "create", "db-0", "--leave-running"];
+        let refused = cluster.ctl_refused(&checkpoint, b"")?;
+        ensure!(refused.contains("disk_reserve"), "{refused}");
+
         run("db-0", "dd if=/dev/zero of=/data/file bs=1M count=52 conv=fsync").map(drop)
     })
 }
