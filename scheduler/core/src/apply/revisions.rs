@@ -1,5 +1,7 @@
 //! Adds a revision to a workload's history and starts its rollout.
 
+mod secret_keys;
+
 use dray_model::ids::WorkloadName;
 use dray_model::update::{REVISIONS_KEPT, Revision, RevisionOrigin, Rollout, UpdateOrder};
 use dray_model::{Task, TaskPhase, Workload};
@@ -30,6 +32,9 @@ pub(super) fn put_revision(
     let record = revision_of(&new, origin, state.clock_ms());
     add_to_history(&mut new, revision, record);
     state.put_workload(new);
+    if matches!(origin, RevisionOrigin::Rollback { .. } | RevisionOrigin::Undo { .. }) {
+        secret_keys::restore(state, &name, revision);
+    }
 
     // Tasks that already run the new revision's template are kept, and move to that revision. A
     // restart skips this, because its purpose is to replace tasks whose template is unchanged.

@@ -27,7 +27,7 @@ pub(crate) fn op(args: &ScriptArgs<'_>) -> Op {
     let mode = serde_json::from_value(args.key("mode").unwrap_or("Replace").into()).unwrap();
     let deferred = args.key("deferred").into_iter().map(|name| name.parse().unwrap()).collect();
     Op::PutSecret(SecretWrite {
-        project: String::new(),
+        project: args.key("project").unwrap_or_default().into(),
         id,
         values: pairs.map(|(key, value)| (key.into(), sealed(value))).collect(),
         mode,
