@@ -5,11 +5,13 @@
 //! returns the same kinds of condition, in the same order. A message doesn't start with its own
 //! object's name.
 
+mod containers;
 mod node;
 mod task;
 mod volume;
 mod workload;
 
+pub(crate) use containers::down_sidecar;
 use dray_model::{Checkpoint, CheckpointPhase, Condition, Migration, MigrationPhase};
 pub use node::{DRAINED, is_node_ready, of_contention, of_node};
 pub use task::of_task;

@@ -416,7 +416,10 @@ impl<'a> Update<'a> {
                 SlotStatus::Failed(failure(task, message))
             }
             // An exited task isn't restarted, so it will never be ready. Its exit status decides.
-            TaskPhase::Exited if last_exit.is_none_or(|exit| exit.success()) => SlotStatus::Steady,
+            TaskPhase::Exited if last_exit.is_none_or(|exit| exit.success()) => {
+                crate::conditions::down_sidecar(self.state, self.workload, task)
+                    .map_or(SlotStatus::Steady, |why| SlotStatus::Failed(failure(task, &why)))
+            }
             TaskPhase::Exited => SlotStatus::Failed(failure(task, message)),
             // Give the node time to retry, because the failure may be transient.
             TaskPhase::Failed

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use dray_model::spec::Template;
 use dray_model::task::ContainerStatus;
-use dray_model::{Condition, Task, TaskPhase, Workload};
+use dray_model::{Condition, DesiredState, Task, TaskPhase, Workload};
 
 use super::{WorkloadView, describe_failure, revision_failure};
-use crate::conditions::{READY, task};
+use crate::conditions::{READY, down_sidecar, task};
 use crate::place::waiting::pending_reason;
 
 /// Number of restarts after which a task counts as crash-looping. Some are tolerated, because the
@@ -29,16 +29,16 @@ impl WorkloadView<'_> {
             return failed_run(workload).or_else(|| self.suspended_task());
         }
 
-        let halted = paused_rollout(workload)
-            .or_else(|| self.suspended_task())
-            .or_else(|| self.exited_task());
-        // During a rollout, the planner detects tasks that crash or don't start, and fails the
-        // update.
+        let halted = paused_rollout(workload).or_else(|| self.suspended_task());
+        // During a rollout, the planner detects tasks that exit or don't start, and fails the
+        // update. Until then, nobody knows whether a rollback follows.
         if workload.rollout.is_some() {
             return halted;
         }
 
         halted
+            .or_else(|| self.exited_task())
+            .or_else(|| self.exited_sidecar())
             .or_else(|| self.crash_loop())
             .or_else(|| self.start_failure())
             .or_else(|| self.missed_deadline())
@@ -52,6 +52,17 @@ impl WorkloadView<'_> {
         self.updated_tasks()
             .filter(|task| !self.has_completed(task))
             .find_map(|task| Some(with_task_name(task, task::final_exit(task)?)))
+    }
+
+    fn exited_sidecar(&self) -> Option<Condition> {
+        let mut tasks = self.updated_tasks().filter(|task| task.desired == DesiredState::Run);
+        tasks.find_map(|task| {
+            let why = down_sidecar(self.state, self.workload, task)?;
+            let name = &self.workload.name;
+            let message =
+                format!("task/{}: {why}; to try again, run `clusterctl restart {name:#}`", task.id);
+            Some(Condition::failed(READY, "Exited", message))
+        })
     }
 
     fn crash_loop(&self) -> Option<Condition> {

@@ -25,6 +25,11 @@ fn id(slot: u32) -> TaskId {
 /// Builds a cluster whose workload wants two tasks at revision 2, and has tasks of the given
 /// revisions and phases.
 fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
+    with_sidecar("never", tasks)
+}
+
+/// Like [`with_tasks`], with this restart policy for the sidecar `once`.
+fn with_sidecar(restart_policy: &str, tasks: &[(u64, TaskPhase)]) -> State {
     let mut state = cluster(1);
     let node: dray_model::NodeName = "node-1".parse().unwrap();
     let reference = "web:1".into();
@@ -45,7 +50,7 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
 
     let containers = serde_json::json!([
         {"name": "main", "image": "web:1"},
-        {"name": "once", "image": "web:1", "restartPolicy": "never"},
+        {"name": "once", "image": "web:1", "restartPolicy": restart_policy},
     ]);
     let template = serde_json::json!({"containers": containers, "terminationGracePeriod": "1s"});
     let spec = serde_json::json!({"kind": "service", "replicas": 3, "template": template});
@@ -181,6 +186,45 @@ fn sidecar_that_stays_exited_is_no_crash_loop() {
     edit_workload(&mut state, |workload| workload.rollout = None);
 
     check(&state, 0, "false TasksNotReady");
+}
+
+#[test]
+fn sidecar_that_should_run_and_is_down_fails() {
+    let exit = |code, at_ms| Some(Exit { code, at_ms, ..EXIT });
+    let stopped = "failed Exited: task/web-0: container once was stopped when the main container";
+    let crashed = "failed Exited: task/web-0: container once exited with code 3";
+    for (is_compose, policy, phase, sidecar_exit, expected) in [
+        (false, "always", Exited, exit(143, 11), stopped),
+        (true, "never", Exited, exit(0, 11), stopped),
+        (true, "never", Exited, exit(0, 9), "true OthersReady"),
+        (false, "never", Exited, exit(143, 11), "true OthersReady"),
+        (true, "never", Running, exit(3, 9), crashed),
+        (true, "never", Running, exit(0, 9), "true AllReady"),
+        (false, "never", Running, exit(3, 9), "true AllReady"),
+    ] {
+        let mut state = with_sidecar(policy, &[(2, phase), (2, Running)]);
+        let name = "once".into();
+        let sidecar =
+            ContainerStatus { name, running: false, ready: false, last_exit: sidecar_exit };
+        state.edit_task(&id(0), |task| {
+            task.observed.last_exit = exit(0, 10);
+            task.observed.containers = vec![sidecar];
+        });
+        if is_compose {
+            edit_workload(&mut state, |workload| {
+                workload.labels.insert(dray_model::volume::PROJECT_LABEL.into(), "shop".into());
+            });
+        }
+
+        check(&state, 5, expected);
+    }
+}
+
+#[test]
+fn exit_during_a_rollout_is_left_to_the_planner() {
+    let mut state = with_tasks(&[(1, Running), (2, Exited)]);
+    edit_workload(&mut state, |workload| workload.rollout = rollout(false));
+    check(&state, 0, "false RollingOut");
 }
 
 #[test]
