@@ -4,10 +4,12 @@
 //! The schedulers apply all manifests as one change. Only a Compose project is applied in steps,
 //! because its workloads wait for each other; they validate it as a whole first.
 
+mod partial_release;
 pub(crate) mod project;
 mod prune;
 pub(crate) mod request;
 
+use std::cell::RefCell;
 use std::process::ExitCode;
 
 use dray_api::Object as _;
@@ -95,22 +97,12 @@ pub(crate) async fn run(
         if args.prune { Some(PruneScope::new(&manifests, args.selector.as_ref())?) } else { None };
 
     let client = connection.client()?;
-    let options =
-        DeployOptions { build: args.build_policy(), dry_run: args.dry_run, prune: args.prune };
-    let on_result = |result: &Applied, out: &mut Printer| print_result(args, result, out);
-    let Deployed { results, orphans } = apply(&client, &manifests, options, out, on_result).await?;
-
-    // `print_result` has printed the output for people. Other formats print all objects together.
-    if !args.output.is_human_readable() {
-        print_objects(args, &results, &client, out).await?;
-    }
-
-    if args.wait.is_enabled() && !args.dry_run {
-        let workloads = || results.iter().filter_map(applied_workload);
-        wait_until_ready(&client, workloads().map(WaitGoal::after_apply).collect(), out).await?;
-        // Also wait until the ingress has accepted or refused the workloads' host names.
-        crate::wait::wait_for_hosts(&client, workloads().collect(), out).await?;
-    }
+    let applied = RefCell::default();
+    let orphans = match release(args, &manifests, &client, &applied, out).await {
+        Ok(orphans) => orphans,
+        Err(error) if args.dry_run => return Err(error),
+        Err(error) => return Err(partial_release::explain(error, &applied.take(), &client).await),
+    };
 
     // Pruning comes after the wait, so that a failed rollout leaves the old workloads running.
     if let Some(scope) = &prune_scope {
@@ -124,6 +116,38 @@ pub(crate) async fn run(
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Applies the manifests and waits for their workloads. Returns the orphans of a Compose project.
+/// The results collect in `applied`, where they remain after an error.
+async fn release(
+    args: &ApplyOptions,
+    manifests: &Manifests,
+    client: &Client,
+    applied: &RefCell<Vec<Applied>>,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<String>> {
+    let options =
+        DeployOptions { build: args.build_policy(), dry_run: args.dry_run, prune: args.prune };
+    let on_result = |result: &Applied, out: &mut Printer| {
+        applied.borrow_mut().push(result.clone());
+        print_result(args, result, out)
+    };
+    let Deployed { results, orphans } = apply(client, manifests, options, out, on_result).await?;
+
+    // `print_result` has printed the output for people. Other formats print all objects together.
+    if !args.output.is_human_readable() {
+        print_objects(args, &results, client, out).await?;
+    }
+
+    if args.wait.is_enabled() && !args.dry_run {
+        let workloads = || results.iter().filter_map(applied_workload);
+        wait_until_ready(client, workloads().map(WaitGoal::after_apply).collect(), out).await?;
+        // Also wait until the ingress has accepted or refused the workloads' host names.
+        crate::wait::wait_for_hosts(client, workloads().collect(), out).await?;
+    }
+
+    Ok(orphans)
 }
 
 /// Prints the applied objects in a machine-readable format.

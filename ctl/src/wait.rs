@@ -15,7 +15,7 @@ pub(crate) use ingress::wait_for_hosts;
 pub(crate) use restore::wait_until_restored;
 pub(crate) use task::{set_paused, wait_for_tasks};
 use tokio::signal::unix::{SignalKind, signal};
-pub(crate) use workload::{WaitGoal, wait_until_ready};
+pub(crate) use workload::{WaitGoal, exit_code_after_rollback, wait_until_ready};
 
 use crate::output::Printer;
 

@@ -16,7 +16,7 @@ use dray_proto::v1::{
 use crate::object::{is_job, runs_table, workload_status};
 use crate::output::Printer;
 use crate::output::text::{age, dry_suffix};
-use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
+use crate::wait::{WaitFlags, WaitGoal, exit_code_after_rollback, wait_until_ready};
 
 const STATUS_EXAMPLES: &str = "\
 Examples:
@@ -26,8 +26,8 @@ Examples:
   # Wait at most 5 minutes
   clusterctl rollout status web --timeout 5m
 
-If the most recently applied revision failed, its last log lines are printed and the exit code is
-1.";
+If the most recently applied revision failed, its last log lines are printed. A rollback is awaited
+first: the exit code is 3 if the previous release serves again, and otherwise 1.";
 
 const HISTORY_EXAMPLES: &str = "\
 Examples:
@@ -115,7 +115,10 @@ pub(crate) async fn run(
     match &args.command {
         Command::Status { workload } => {
             let found = client.get(workload).await?;
-            wait_until_ready(client, vec![WaitGoal::last_applied(&found)], out).await?;
+            let goals = vec![WaitGoal::last_applied(&found)];
+            if let Err(error) = wait_until_ready(client, goals, out).await {
+                return exit_code_after_rollback(error, workload, client, out).await;
+            }
         }
         Command::History { workload } => history(&client.get(workload).await?, out)?,
         Command::Undo(args) => undo(args, client, out).await?,

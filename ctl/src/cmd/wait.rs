@@ -14,7 +14,7 @@ use crate::object::{TaskOrWorkload, only_task, tasks_of};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::stream::container::ReportFormat;
-use crate::wait::{wait_for_tasks, with_timeout};
+use crate::wait::{exit_code_after_rollback, wait_for_tasks, with_timeout};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,7 +31,8 @@ Examples:
   clusterctl wait web-2 --for delete
 
 Like `docker wait`, this prints one exit code per task and itself exits with 0. A migration does not
-count as an exit. Waiting for a workload to be ready fails if its latest release was rolled back.";
+count as an exit. Waiting for a workload to be ready fails if its latest release was rolled back.
+The rollback is awaited first: the exit code is 3 if the previous release serves again, else 1.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -71,9 +72,12 @@ struct Targets {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Result<ExitCode> {
     let Targets { tasks, workloads } = find_targets(args, client).await?;
     let judge = |initial: &Task, current: Option<&Task>| outcome(args.condition, initial, current);
+    let mut own_code = ExitCode::SUCCESS;
     let exit_codes = with_timeout(client, "waiting for the condition", out, async |out| {
         for name in &workloads {
-            wait_for_workload(client, name, out).await?;
+            if let Err(error) = wait_for_workload(client, name, out).await {
+                own_code = exit_code_after_rollback(error, name, client, out).await?;
+            }
         }
         wait_for_tasks(client, &tasks, judge, out).await
     })
@@ -98,7 +102,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
         }
     }
 
-    Ok(ExitCode::SUCCESS)
+    Ok(own_code)
 }
 
 async fn find_targets(args: &Args, client: &Client) -> Result<Targets> {

@@ -1,16 +1,20 @@
 //! Waits for workloads. The schedulers' `Ready` condition says whether a workload is ready or has
 //! failed.
 
+use std::collections::BTreeMap;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use dray_api::Object;
-use dray_api::wait::{READY, STABILIZING, Verdict, judge_revision, last_release};
-use dray_client::{Client, Selection};
+use dray_api::wait::{READY, STABILIZING, Verdict, is_rolled_back, judge_revision, last_release};
+use dray_client::{CallError, Client, Selection};
+use dray_proto::status::Reason;
 use dray_proto::time::WireTime;
 use dray_proto::v1::{Workload, WorkloadStatus, WorkloadType};
 use tokio::time::{Instant, timeout_at};
 
 use super::{WatchCache, with_timeout};
+use crate::object::is_job;
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::output::text::rfc3339;
@@ -18,6 +22,10 @@ use crate::output::text::rfc3339;
 /// The least time between two lines of progress. A person can't read them faster, and a large
 /// rollout changes far more often.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The exit code of `wait` and `rollout status` if a release has failed, and the previous one
+/// serves again.
+const EXIT_ROLLED_BACK: u8 = 3;
 
 /// The state that a workload must reach before `clusterctl` stops waiting for it.
 #[derive(Debug, Clone)]
@@ -98,6 +106,18 @@ impl WaitGoal {
         judge_revision(workload, revision)
     }
 
+    /// Whether an earlier verdict stands. A service that has been ready may go down again while
+    /// others are awaited, unless a user has replaced or deleted it since.
+    fn is_settled(&self, verdict: &Verdict, workload: Option<&Workload>) -> bool {
+        match (verdict, workload) {
+            (Verdict::Pending(_), _) => false,
+            (Verdict::Failed(_), _) | (Verdict::Met(_), None) => true,
+            (Verdict::Met(_), Some(workload)) => {
+                is_job(workload) || last_release(workload) > self.revision
+            }
+        }
+    }
+
     /// Puts the workload's name before a verdict's message.
     fn describe(&self, message: &str) -> String {
         format!("workload/{}: {message}", self.workload)
@@ -108,7 +128,7 @@ impl WaitGoal {
 ///
 /// # Errors
 /// Fails early if a goal can't be reached: a task has exited, or the revision has failed or been
-/// superseded.
+/// superseded. Rollbacks that are under way are awaited first.
 pub(crate) async fn wait_until_ready(
     client: &Client,
     goals: Vec<WaitGoal>,
@@ -121,42 +141,90 @@ pub(crate) async fn wait_until_ready(
     let waiting = async |out: &mut Printer| watch_goals(client, &goals, out).await;
     let results =
         with_timeout(client, "waiting for the tasks to become ready", out, waiting).await?;
-    for result in results.iter() {
+    for result in results.lines() {
         out.note(result);
     }
 
     Ok(())
 }
 
-/// Returns the final message of each goal. A goal that has been met once stays met.
+/// Tells a rolled back workload that serves from any other failure of a wait for it. In the first
+/// case, prints the error and returns its own exit code.
+pub(crate) async fn exit_code_after_rollback(
+    error: anyhow::Error,
+    name: &str,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let call_error = error.downcast_ref::<CallError>();
+    if call_error.is_none_or(|error| error.has_reason(Reason::ConditionFailed))
+        && let Ok(workload) = client.get::<Workload>(name).await
+        && is_rolled_back(&workload)
+        && workload.condition(READY).is_some_and(|ready| ready.status)
+    {
+        let _general_code = out.failure(&error);
+        return Ok(EXIT_ROLLED_BACK.into());
+    }
+
+    Err(error)
+}
+
+/// Judges all goals again, and sums them up. `verdicts` has each goal's previous verdict.
+fn judge_all(
+    goals: &[WaitGoal],
+    verdicts: &mut [Verdict],
+    workloads: &BTreeMap<String, Workload>,
+) -> Verdict {
+    let mut met = Vec::new();
+    let mut failed = Vec::new();
+    let mut pending = None;
+    let mut rolling_back = None;
+    for (goal, verdict) in goals.iter().zip(verdicts) {
+        let workload = workloads.get(&goal.workload);
+        if !goal.is_settled(verdict, workload) {
+            *verdict = goal.judge(workload);
+        }
+
+        match verdict {
+            Verdict::Met(message) => met.push(goal.describe(message)),
+            Verdict::Failed(message) => failed.push(goal.describe(message)),
+            Verdict::Pending(message) if workload.is_some_and(is_rolled_back) => {
+                rolling_back.get_or_insert_with(|| goal.describe(message));
+            }
+            Verdict::Pending(message) => {
+                pending.get_or_insert_with(|| goal.describe(message));
+            }
+        }
+    }
+
+    // A failure doesn't wait for the other goals, which may depend on the failed workload.
+    match (rolling_back, pending) {
+        (Some(message), _) => Verdict::Pending(message),
+        (None, _) if !failed.is_empty() => Verdict::Failed(failed.join("\n")),
+        (None, Some(message)) => Verdict::Pending(message),
+        (None, None) => Verdict::Met(met.join("\n")),
+    }
+}
+
+/// Returns the final messages of the goals, one per line, once all are met at the same time.
 async fn watch_goals(
     client: &Client,
     goals: &[WaitGoal],
     out: &mut Printer,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<String> {
     let names = Selection::any_of("name", goals.iter().map(|goal| &goal.workload));
     let mut workloads = WatchCache::<Workload>::open(client, names).await?;
     let mut spinner = Spinner::new(out);
-    let mut results: Vec<Option<String>> = vec![None; goals.len()];
+    let mut verdicts = vec![Verdict::Pending(String::new()); goals.len()];
     let mut next_progress_at = Instant::now();
 
     loop {
-        // The message of the first goal that is still pending.
-        let mut pending = None;
-        for (goal, result) in goals.iter().zip(&mut results) {
-            if result.is_some() {
-                continue;
-            }
-            match goal.judge(workloads.objects.get(&goal.workload)) {
-                Verdict::Met(message) => *result = Some(goal.describe(&message)),
-                Verdict::Pending(message) => {
-                    pending = pending.or_else(|| Some(goal.describe(&message)))
-                }
-                Verdict::Failed(message) => anyhow::bail!(goal.describe(&message)),
-            }
-        }
+        let pending = match judge_all(goals, &mut verdicts, &workloads.objects) {
+            Verdict::Met(results) => return Ok(results),
+            Verdict::Failed(failures) => anyhow::bail!(failures),
+            Verdict::Pending(message) => message,
+        };
 
-        let Some(pending) = pending else { return Ok(results.into_iter().flatten().collect()) };
         // Rate-limit the progress messages. One that is held back is shown when its time comes,
         // even if nothing changes until then.
         if Instant::now() < next_progress_at {
@@ -186,7 +254,7 @@ fn next_run(status: &WorkloadStatus) -> String {
 mod tests {
     use std::assert_matches;
 
-    use dray_proto::v1::{Condition, Rollout, WorkloadSpec};
+    use dray_proto::v1::{Condition, Revision, RevisionOrigin, Rollout, TaskFailure, WorkloadSpec};
 
     use super::*;
 
@@ -239,6 +307,64 @@ mod tests {
         let cron = Workload { spec, ..workload("RunFailed", true, None) };
         assert_eq!(judge(WaitGoal::after_apply, &cron), Verdict::Met("no run is due".into()));
         assert_eq!(judge(WaitGoal::for_workload, &cron), Verdict::Failed("RunFailed".into()));
+    }
+
+    /// Judges the goals of the workloads `a` and `b` at revision 2, after each of `steps`.
+    fn judge_steps(steps: &[[&Workload; 2]]) -> Verdict {
+        let goal =
+            |name: &str| WaitGoal { workload: name.into(), revision: 2, must_stay_ready: true };
+        let mut verdicts = vec![Verdict::Pending(String::new()); 2];
+        let mut last = None;
+        for [a, b] in steps {
+            let workloads = [("a".into(), (*a).clone()), ("b".into(), (*b).clone())].into();
+            last = Some(judge_all(&[goal("a"), goal("b")], &mut verdicts, &workloads));
+        }
+        last.unwrap()
+    }
+
+    fn ready() -> Workload {
+        let mut workload = workload("AllReady", false, None);
+        workload.status.as_mut().unwrap().conditions[0].status = true;
+        workload
+    }
+
+    #[test]
+    fn service_must_still_be_ready_when_the_last_one_is() {
+        let starting = workload("TasksNotReady", false, None);
+        let crashed = workload("CrashLoop", true, None);
+
+        let verdict = judge_steps(&[[&ready(), &starting], [&ready(), &ready()]]);
+        assert_matches!(verdict, Verdict::Met(_));
+        let verdict = judge_steps(&[[&ready(), &starting], [&starting, &ready()]]);
+        assert_eq!(verdict, Verdict::Pending("workload/a: TasksNotReady".into()));
+        let verdict = judge_steps(&[[&ready(), &starting], [&crashed, &ready()]]);
+        assert_eq!(verdict, Verdict::Failed("workload/a: CrashLoop".into()));
+    }
+
+    #[test]
+    fn failure_waits_only_for_rollbacks() {
+        let rolled_back = |mut workload: Workload| {
+            let status = workload.status.as_mut().unwrap();
+            status.revision = 3;
+            status.revisions = vec![
+                Revision { number: 2, failure: Some(TaskFailure::default()), ..Default::default() },
+                Revision {
+                    number: 3,
+                    origin: RevisionOrigin::Rollback.into(),
+                    ..Default::default()
+                },
+            ];
+            workload
+        };
+        let starting = workload("TasksNotReady", false, None);
+        let crashed = workload("CrashLoop", true, None);
+
+        assert_matches!(judge_steps(&[[&crashed, &starting]]), Verdict::Failed(_));
+        assert_matches!(judge_steps(&[[&crashed, &rolled_back(starting)]]), Verdict::Pending(_));
+        assert_matches!(
+            judge_steps(&[[&crashed, &rolled_back(ready())]]),
+            Verdict::Failed(why) if why.contains("CrashLoop") && why.contains("is serving")
+        );
     }
 
     #[test]

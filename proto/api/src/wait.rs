@@ -47,7 +47,7 @@ pub fn last_release(workload: &wire::Workload) -> u64 {
 }
 
 /// Decides whether one revision of a workload is ready. Unlike the condition `Ready`, this fails
-/// once another revision has replaced it.
+/// once another revision has replaced it. If that is a rollback, the failure waits for its outcome.
 pub fn judge_revision(workload: &wire::Workload, revision: u64) -> Verdict {
     let (Some(status), Some(ready)) = (&workload.status, workload.condition(READY)) else {
         return Verdict::Pending("has no status yet".into());
@@ -75,6 +75,9 @@ pub fn judge_revision(workload: &wire::Workload, revision: u64) -> Verdict {
 
     let replaced = status.revisions.iter().find(|known| known.number == revision);
     match replaced.and_then(|replaced| replaced.failure.as_ref()) {
+        Some(failure) if current == revision + 1 && is_rolled_back(workload) => {
+            judge_rollback(status, ready, failure)
+        }
         Some(failure) => Verdict::Failed(format!(
             "revision {revision} failed; replaced by revision {current}\n{}",
             describe(failure)
@@ -82,6 +85,37 @@ pub fn judge_revision(workload: &wire::Workload, revision: u64) -> Verdict {
         None => Verdict::Failed(format!(
             "revision {revision} was superseded by revision {current} during its rollout"
         )),
+    }
+}
+
+/// Whether the workload's current revision is an automatic rollback, which may be under way.
+pub fn is_rolled_back(workload: &wire::Workload) -> bool {
+    let latest = workload.status.as_ref().and_then(|status| status.revisions.last());
+    latest.is_some_and(|latest| latest.origin() == wire::RevisionOrigin::Rollback)
+}
+
+/// Decides about a revision that has failed, by the condition `Ready` of its rollback.
+fn judge_rollback(
+    status: &wire::WorkloadStatus,
+    ready: &wire::Condition,
+    failure: &wire::TaskFailure,
+) -> Verdict {
+    let failed = format!("revision {} failed", status.revision - 1);
+    let replaced = format!("{failed}; replaced by revision {}", status.revision);
+    let why = describe(failure);
+
+    match Verdict::from(ready) {
+        Verdict::Pending(progress) => Verdict::Pending(format!(
+            "{failed} (task/{}: {}); rolling back: {progress}",
+            failure.task, failure.reason
+        )),
+        Verdict::Met(count) => {
+            Verdict::Failed(format!("{replaced}, a rollback, which is serving: {count}\n{why}"))
+        }
+        Verdict::Failed(problem) => {
+            let outcome = if status.ready == 0 { "is down" } else { "has not become ready" };
+            Verdict::Failed(format!("{replaced}, a rollback, which {outcome}\n{why}\n{problem}"))
+        }
     }
 }
 
@@ -100,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rolled_back_release_is_a_failure() {
+    fn rolled_back_release_fails_once_the_rollback_has_ended() {
         let failure = wire::TaskFailure {
             task: "web-0".into(),
             reason: "exited".into(),
@@ -124,19 +158,29 @@ mod tests {
             conditions: vec![wire::Condition {
                 r#type: READY.into(),
                 status: true,
+                message: "1 of 1 ready".into(),
                 ..Default::default()
             }],
             ..Default::default()
         };
-        let workload = wire::Workload { status: Some(status), ..Default::default() };
+        let mut workload = wire::Workload { status: Some(status), ..Default::default() };
         assert_eq!(last_release(&workload), 2);
 
-        let failed = "revision 2 failed; replaced by revision 3\ntask/web-0: exited\n  | oops";
+        let failed = "revision 2 failed; replaced by revision 3, a rollback, which is serving: 1 \
+                      of 1 ready\ntask/web-0: exited\n  | oops";
         assert_eq!(judge_revision(&workload, 2), Verdict::Failed(failed.into()));
         let verdict = judge_revision(&workload, 1);
         assert_matches!(verdict, Verdict::Failed(why) if why.contains("superseded"));
         assert_matches!(judge_revision(&workload, 3), Verdict::Met(_));
 
         assert_matches!(judge_revision(&workload, 4), Verdict::Pending(_));
+
+        workload.status.as_mut().unwrap().conditions[0].status = false;
+        let verdict = judge_revision(&workload, 2);
+        assert_matches!(verdict, Verdict::Pending(why) if why.contains("exited); rolling back"));
+
+        workload.status.as_mut().unwrap().conditions[0].failed = true;
+        let verdict = judge_revision(&workload, 2);
+        assert_matches!(verdict, Verdict::Failed(why) if why.contains("which is down"));
     }
 }

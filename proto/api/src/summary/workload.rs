@@ -1,13 +1,12 @@
 //! The summary of a workload.
 
 use dray_proto::v1::{
-    JobRun, ReadyCount, RevisionOrigin, StatusLevel, StatusSummary, Workload, WorkloadStatus,
-    WorkloadType,
+    JobRun, ReadyCount, StatusLevel, StatusSummary, Workload, WorkloadStatus, WorkloadType,
 };
 
 use super::{new, qualify};
 use crate::Object as _;
-use crate::wait::{READY, STABILIZING};
+use crate::wait::{READY, STABILIZING, is_rolled_back};
 
 /// Sums up a workload: whether it serves, and then what its update does, as in
 /// `Ready,RolledBack`. A job is summed up by its last run.
@@ -21,7 +20,7 @@ pub fn of(workload: &Workload) -> StatusSummary {
     }
 
     let mut summary = of_service(workload, status);
-    if let Some((word, level)) = update(status) {
+    if let Some((word, level)) = update(workload, status) {
         qualify(&mut summary, word, level);
     }
     summary
@@ -100,10 +99,9 @@ fn of_service(workload: &Workload, status: &WorkloadStatus) -> StatusSummary {
 }
 
 /// Says what a workload's latest update does or has done, unless it has simply succeeded.
-fn update(status: &WorkloadStatus) -> Option<(&'static str, StatusLevel)> {
-    let latest = status.revisions.last();
-    let is_rollback = latest.is_some_and(|one| one.origin() == RevisionOrigin::Rollback);
-    let has_failed = latest.is_some_and(|one| one.failure.is_some());
+fn update(workload: &Workload, status: &WorkloadStatus) -> Option<(&'static str, StatusLevel)> {
+    let is_rollback = is_rolled_back(workload);
+    let has_failed = status.revisions.last().is_some_and(|one| one.failure.is_some());
 
     match status.rollout {
         Some(rollout) if rollout.paused && has_failed => {
@@ -118,7 +116,7 @@ fn update(status: &WorkloadStatus) -> Option<(&'static str, StatusLevel)> {
 
 #[cfg(test)]
 mod tests {
-    use dray_proto::v1::{Condition, Revision, Rollout, TaskFailure, WorkloadSpec};
+    use dray_proto::v1::{Condition, Revision, RevisionOrigin, Rollout, TaskFailure, WorkloadSpec};
 
     use super::*;
     use crate::summary::spelled;

@@ -37,8 +37,9 @@ fn epochs(cluster: &Cluster) -> Result<Vec<u64>> {
 /// Checks that only the last task was updated, and that it was then rolled back to the previous
 /// release.
 fn check_last_task_rolled_back(cluster: &Cluster, before: &[u64]) -> Result<()> {
-    let status = cluster.ctl_refused(&["rollout", "status", "web"], b"")?;
-    ensure!(status.contains("revision 2 failed"), "{status}");
+    let output = cluster.ctl_output(&["rollout", "status", "web"], b"")?;
+    let status = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() == Some(3) && status.contains("revision 2 failed"), "{status}");
     wait::until_ok("the previous release to be restored", WAIT_TIMEOUT, || {
         let after = epochs(cluster)?;
         ensure!(
@@ -72,6 +73,70 @@ fn crashing_release_rolls_back_after_one_task() -> Result<()> {
         );
 
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
+    })
+}
+
+/// `web` exits without its session key. `nightly` gets the same variables.
+const PROJECT: &str = r#"
+name: shop
+services:
+  web:
+    image: busybox:1
+    command: [sh, -c, 'test -n "$$SESSION_KEY" && exec sleep 9999']
+    env_file: app.env
+    stop_grace_period: 0s
+    deploy: { update_config: { monitor: 1s } }
+  nightly:
+    image: busybox:1
+    command: ["true"]
+    env_file: app.env
+    x-dray: { type: cron, cron: { schedule: "30 3 29 2 *" } }
+"#;
+
+/// The exit of the main container stops the other one.
+const STOPPED_SIDECAR: &str = r#"
+apiVersion: dray/v1
+kind: Workload
+metadata: { name: setup }
+spec:
+  template:
+    terminationGracePeriod: 0s
+    restart: { mode: onFailure }
+    containers:
+      - { name: keys, image: "busybox:1", command: ["true"] }
+      - { name: server, image: "busybox:1", command: [sleep, "9999"], restartPolicy: always }
+"#;
+
+#[test]
+fn apply_tells_what_a_failed_release_has_left() -> Result<()> {
+    with_cluster("left-over", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        let stderr = apply_failing(cluster, STOPPED_SIDECAR)?;
+        ensure!(stderr.contains("container server was stopped"), "{stderr}");
+        cluster.ctl(&["delete", "workload", "setup"])?;
+
+        let dir = tempfile::tempdir()?;
+        std::fs::write(dir.path().join("compose.yaml"), PROJECT)?;
+        let apply = ["apply", "-f", &dir.path().to_string_lossy(), "--timeout", "90s"];
+        std::fs::write(dir.path().join("app.env"), "SESSION_KEY=quill")?;
+        cluster.ctl(&apply)?;
+
+        std::fs::write(dir.path().join("app.env"), "SESION_KEY=quill")?;
+        let stderr = cluster.ctl_refused(&apply, b"")?;
+        ensure!(stderr.contains("which is serving: 1 of 1 ready"), "{stderr}");
+        let kept = stderr.lines().find(|line| line.contains("not rolled back")).unwrap_or_default();
+        ensure!(
+            kept.contains("workload/nightly.shop") && !kept.contains("workload/web"),
+            "{stderr}"
+        );
+
+        let listed = cluster.ctl(&["get", "workload", "web.shop"])?;
+        ensure!(listed.contains("Ready,RolledBack"), "{listed}");
+        let waited = cluster.ctl_output(&["wait", "workload/web.shop", "--for", "ready"], b"")?;
+        ensure!(waited.status.code() == Some(3), "{waited:?}");
+
+        cluster.ctl(&["image", "tag", "busybox:1", "busybox:2"])?;
+        cluster.ctl(&["set", "image", "web.shop", "busybox:2", "--dry-run"]).map(drop)
     })
 }
 
