@@ -1,10 +1,13 @@
 //! Builds the output of `clusterctl why` from the same plan that the balancer acts on.
 
+mod history;
+
 use std::cmp::Reverse;
 
 use dray_model::balancer::BalancerMode;
 use dray_model::usage::UsageHistory;
 use dray_model::{CpuMillis, MemoryBytes, MigrationReason, Node, Quantities, Task};
+use history::placement_history;
 
 use super::assess::{NodeAssessment, TaskAssessment, assess_node, assess_task};
 use super::capacity::{PREEMPTION_DELAY_MAX_MS, free_capacity};
@@ -66,7 +69,7 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
     let node = if state.is_vacant(task) { None } else { state.node_of(task) };
     let assessed = node.and_then(|node| assess_node(&planner, node));
 
-    let mut lines: Vec<Line> = placement_history(state, task).collect();
+    let mut lines: Vec<Line> = placement_history(state, task);
     let mut tasks = Vec::new();
     match node {
         None => {
@@ -189,39 +192,6 @@ fn busiest_tasks<'a>(planner: &Planner<'a>, node: &Node) -> Vec<&'a Task> {
     });
     tasks.truncate(TASKS_EXPLAINED);
     tasks
-}
-
-/// Returns the event that put a task on its node, and any later preemptions. An aborted migration
-/// is included only if it is newer than all of those.
-fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Line> + use<'a> {
-    let object = format!("task/{}", task.id);
-    let mut lines = Vec::new();
-    // Go back from the newest event. Those from before the task's creation are about an earlier
-    // task of the same name.
-    let events = state.events().iter().rev();
-    for event in events.filter(|event| event.object == object && event.at_ms >= task.created_ms) {
-        match event.reason.as_str() {
-            "MigrationAborted" if lines.is_empty() => {
-                lines.push(("Aborted", event.message.clone()))
-            }
-            "Preempted" => lines.push(("Preempted", event.message.clone())),
-            "Migrated" => lines.push(("Migrated", event.message.clone())),
-            "Placed" => lines.push((
-                "Placed",
-                format!(
-                    "{}: the best feasible node by placement rules, spread and load",
-                    event.message
-                ),
-            )),
-            _ => {}
-        }
-
-        if matches!(event.reason.as_str(), "Migrated" | "Placed") {
-            break;
-        }
-    }
-
-    lines.into_iter().rev()
 }
 
 fn describe_load(node: Option<&NodeAssessment>) -> String {
