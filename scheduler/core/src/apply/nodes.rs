@@ -149,7 +149,7 @@ fn reregistered_record(old: &Node, info: &NodeInfo, now_ms: u64) -> Node {
 fn record_reboot(state: &mut State, node: &Node) {
     let interrupted: Vec<TaskId> = state
         .tasks_on(&node.name)
-        .filter(|task| matches!(task.observed.phase, TaskPhase::Running | TaskPhase::Unknown))
+        .filter(|task| is_restarted_by_reboot(state, task))
         .map(|task| task.id.clone())
         .collect();
 
@@ -169,6 +169,19 @@ fn record_reboot(state: &mut State, node: &Node) {
             task.observed.restarts += 1;
             task.observed.message = format!("{} has rebooted", node.name);
         });
+    }
+}
+
+/// Whether a task starts again because its node has rebooted. A failing machine often takes its
+/// tasks down shortly before.
+fn is_restarted_by_reboot(state: &State, task: &Task) -> bool {
+    match task.observed.phase {
+        TaskPhase::Running | TaskPhase::Unknown => true,
+        TaskPhase::BackOff | TaskPhase::Failed | TaskPhase::Stopping => {
+            task.desired == dray_model::DesiredState::Run
+                && state.cluster_version() >= ClusterVersion::V2
+        }
+        TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Exited | TaskPhase::Stopped => false,
     }
 }
 
