@@ -94,7 +94,11 @@ fn exec_processes(facts: &ContainerFacts) -> impl Iterator<Item = &ProcessFacts>
         .map(|process| process.name.pid)
         .collect();
 
-    facts.processes.iter().filter(move |process| exec_sessions.contains(&process.session))
+    // A command that is still entering the container has no session of its own yet, and only some
+    // of the container's namespaces.
+    facts.processes.iter().filter(move |process| {
+        exec_sessions.contains(&process.session) || exec_sessions.contains(&process.name.pid)
+    })
 }
 
 /// Counts the objects of the live processes.

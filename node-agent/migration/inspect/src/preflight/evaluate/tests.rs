@@ -323,6 +323,17 @@ fn traced_exec_and_namespaced_processes_block() {
 }
 
 #[test]
+fn entering_command_is_not_taken_for_a_sandbox() {
+    let namespaces = BTreeMap::from([("net".into(), 3), ("user".into(), 2)]);
+    let entering = ProcessFacts { parent: 9, session: 0, namespaces, ..sample(105) };
+    let facts = ContainerFacts { processes: vec![sample(101), entering], ..container(Vec::new()) };
+
+    let blockers = without_blockers_of_execs(find_blockers(&facts, &[]), &facts);
+
+    assert_eq!(blockers, [Blocker::Entered { process: sample(105).name }]);
+}
+
+#[test]
 fn exec_command_is_the_only_blocker_in_its_session() {
     let profiler = |pid, parent, session| ProcessFacts {
         parent,
