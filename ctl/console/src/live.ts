@@ -5,8 +5,14 @@ import { type Api, type ApiError, asApiError, checked, get, type Query, sleep, s
 import { byName } from "./format";
 import { token } from "./session";
 
-/** Without `data` and `error`, it is still loading. With both, `data` is the last that is known. */
-export type Loaded<T> = { data?: T; error?: ApiError };
+/** Without `data` and `error`, it is still loading. With both, `data` is the last that is known, from `atMs`. */
+export type Loaded<T> = { data?: T; error?: ApiError; atMs?: number };
+
+/** Returns the data only if it is current, for figures that have no place for their age. */
+export const current = <T>({ data, error }: Loaded<T>) => (error ? undefined : data);
+
+/** While nothing that the console shows is known to be current: when it last was, or 0 if that is unknown. */
+export const outdatedSinceMs = signal<number | undefined>(undefined);
 
 type Kinds = {
   nodes: Api<"Node">;
@@ -31,6 +37,8 @@ class Watch {
   private index = 0;
   private timer?: number;
   private connection?: WebSocket;
+  /** When the first connection ended since the objects were last published. */
+  private endedMs?: number;
 
   constructor(
     private kind: string,
@@ -60,7 +68,7 @@ class Watch {
   private probe = () => get(this.kind, { filter: this.filter, pageSize: 1 });
 
   private fail(error: ApiError) {
-    this.state.value = { data: error.isTemporary ? this.state.value.data : undefined, error };
+    this.state.value = { data: error.isTemporary ? this.state.value.data : undefined, error, atMs: this.endedMs };
   }
 
   /** Resolves when the connection ends, with whether it had delivered a message. */
@@ -82,6 +90,7 @@ class Watch {
     };
     return new Promise<boolean>((resolve) => {
       connection.onclose = () => {
+        this.endedMs ??= Date.now();
         connection.onmessage = null;
         connection.close();
         resolve(wasServed);
@@ -105,6 +114,7 @@ class Watch {
     const publish = () => {
       this.timer = undefined;
       if (this.index === 0) return;
+      this.endedMs = undefined;
       this.names ??= [...this.objects.keys()].sort(byName);
       this.state.value = { data: this.names.map((name) => this.objects.get(name)!) };
     };
@@ -131,8 +141,8 @@ export function useWatch<K extends keyof Kinds>(kind: K, filter?: string): Loade
 
 /** Returns one object, or `null` if it doesn't exist. */
 export function useObject<K extends keyof Kinds>(kind: K, name: string): Loaded<Kinds[K] | null> {
-  const { data, error } = useWatch(kind, `name=${name}`);
-  return { data: data && (data.find((one) => one.metadata.name === name) ?? null), error };
+  const { data, ...rest } = useWatch(kind, `name=${name}`);
+  return { data: data && (data.find((one) => one.metadata.name === name) ?? null), ...rest };
 }
 
 /** Calls `load` whenever `key` changes, and every `intervalMs` while the page is visible. */
@@ -142,11 +152,10 @@ export function useLoad<T>(key: string, load: () => Promise<T>, intervalMs?: num
     let isWanted = true;
     const update = async () => {
       const next = await load().then(
-        (data): Loaded<T> => ({ data }),
+        (data): Loaded<T> => ({ data, atMs: Date.now() }),
         (error): Loaded<T> => ({ error: asApiError(error) }),
       );
-      if (isWanted)
-        setState((old) => ({ data: old.key === key && next.error?.isTemporary ? old.data : undefined, ...next, key }));
+      if (isWanted) setState((old) => ({ ...(old.key === key && next.error?.isTemporary && old), ...next, key }));
       return next.error?.code === 0;
     };
     void (async () => {

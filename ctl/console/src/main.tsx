@@ -1,14 +1,14 @@
-// The frame around every view: navigation, the login, and the health of the control plane.
+// The frame around every view: navigation and the login.
 import { render } from "preact";
-import { useEffect, useErrorBoundary, useRef } from "preact/hooks";
+import { useEffect, useErrorBoundary } from "preact/hooks";
 import type { Api } from "./api";
-import { type Loaded, reconnectWatches, usePoll } from "./live";
+import { outdatedSinceMs, usePoll } from "./live";
+import { Banner } from "./parts/banner";
 import { Message, Command, Empty, hasNamespaces, Page, Panel } from "./parts/basics";
 import { closeDialog, dialog, Modal } from "./parts/dialog";
 import { lazy } from "./parts/lazy";
 import { href, route, segments } from "./router";
 import { identity, logIn, logOut, refusal, token } from "./session";
-import type { Status } from "./status";
 import { theme, toggleTheme } from "./theme";
 import { Balancer } from "./views/balancer";
 import { Cluster } from "./views/cluster";
@@ -100,8 +100,8 @@ function App() {
           </button>
         </div>
       </header>
-      <main tabIndex={-1}>
-        {token.value && <Health />}
+      <main tabIndex={-1} class={outdatedSinceMs.value === undefined ? "" : "all-outdated"}>
+        {token.value && <Banner />}
         {identity.value ? (
           <View key={path} />
         ) : (
@@ -112,48 +112,6 @@ function App() {
       {(!token.value || refusal.value) && <Login />}
     </>
   );
-}
-
-function Health() {
-  const cluster = usePoll<Api<"Cluster">>("cluster", {}, 1500);
-  const leaders = useRef(new Set<number>()).current;
-  const leader = cluster.data?.schedulers.find((one) => one.leader);
-  if (leader) leaders.add(leader.id);
-  const problem = problemOf(cluster, leaders);
-  const down = cluster.data?.schedulers.filter((one) => !one.reachable).length;
-  const state = useRef<string | undefined>(undefined);
-  useEffect(() => {
-    const next = cluster.error ? "down" : cluster.data && `${down}`;
-    if (state.current && state.current !== next) reconnectWatches();
-    state.current = next;
-  }, [!cluster.error, down]);
-  return (
-    <div role="status">
-      {problem && (
-        <p class={`notice banner ${problem[0]}`}>
-          <Message text={problem[1]} />
-        </p>
-      )}
-    </div>
-  );
-}
-
-/** `leaders` are the schedulers that this page has seen lead. */
-function problemOf({ data, error }: Loaded<Api<"Cluster">>, leaders: Set<number>): Status | undefined {
-  if (error)
-    return error.isTemporary && error.code !== 401
-      ? ["bad", "No scheduler responds. What you see may be out of date. Retrying…"]
-      : undefined;
-  if (!data) return undefined;
-  const leader = data.schedulers.find((one) => one.leader);
-  const down = data.schedulers
-    .filter((one) => !one.reachable)
-    .map(({ id }) => `Scheduler ${id}${leaders.has(id) ? ", which was the leader," : ""} is down. `)
-    .join("");
-  if (data.hold) return ["bad", "The cluster is on hold, and refuses changes. See `clusterctl cluster status`."];
-  if (!leader)
-    return ["bad", `${down}There is no leader. Tasks keep running, but nothing can change until one is elected.`];
-  return down ? ["warn", `${down}Scheduler ${leader.id} leads the cluster.`] : undefined;
 }
 
 /** Covers the view instead of replacing it, so that nothing is lost when a login expires. */

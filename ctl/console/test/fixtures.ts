@@ -34,7 +34,8 @@ export async function startUi(...flags: string[]) {
 type Ui = Awaited<ReturnType<typeof startUi>>;
 
 /** `open` shows a view, logged in. A test fails if its page throws, or violates the content security policy. */
-export const test = base.extend<{ open: (path: string) => Promise<unknown> }, { ui: Ui }>({
+export const test = base.extend<{ open: (path: string) => Promise<unknown>; expectedErrors: RegExp }, { ui: Ui }>({
+  expectedErrors: [/^$/, { option: true }],
   ui: [
     async ({}, use) => {
       const ui = await startUi();
@@ -44,7 +45,7 @@ export const test = base.extend<{ open: (path: string) => Promise<unknown> }, { 
     { scope: "worker" },
   ],
   open: ({ page, ui }, use) => use((path) => page.goto(`${ui.link.origin}/ui/${path}${ui.link.hash}`)),
-  page: async ({ page }, use) => {
+  page: async ({ page, expectedErrors }, use) => {
     const errors: string[] = [];
     page.on("pageerror", (error) => errors.push(String(error.stack)));
     page.on(
@@ -52,7 +53,7 @@ export const test = base.extend<{ open: (path: string) => Promise<unknown> }, { 
       (message) => /Content Security|Trusted|Error\b/.test(message.text()) && errors.push(message.text()),
     );
     await use(page);
-    expect(errors).toEqual([]);
+    expect(errors.filter((error) => !expectedErrors.test(error))).toEqual([]);
   },
 });
 

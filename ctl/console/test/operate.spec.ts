@@ -30,6 +30,7 @@ test("a drain shows its plan first", async ({ page, open }) => {
   await open(`nodes/${source}`);
   await button(page, "Drain…").click();
   await expect(page.getByRole("dialog")).toContainText("1 task will leave it. Running tasks migrate.redis-0");
+  await expect(page.getByRole("dialog")).toContainText("A migration ends the terminals");
   expect(JSON.parse(ctl(`get node ${source} -o json`)).cordoned).toBe(false);
   await button(page, "Drain").click();
   await expect(page.locator(".page-title")).toContainText("Drained");
@@ -192,9 +193,7 @@ test("the page outlives the leader, and works with the keyboard", async ({ page,
   // The first scheduler is the one that `clusterctl ui` uses.
   for (const victim of new Set([id, 1])) {
     ctl(`local kill scheduler-${victim}`);
-    await expect(page.locator(".banner")).toContainText(
-      new RegExp(`Scheduler ${victim}${victim === id ? ", which was the leader," : ".*"} is down. Scheduler . leads`),
-    );
+    await expect(page.locator(".banner")).toHaveText(`Degraded: scheduler ${victim} is unreachable.`);
     ctl(`local start scheduler-${victim}`);
     await expect(page.locator(".banner")).toBeHidden();
   }

@@ -9,6 +9,7 @@ const [DESKTOP, PHONE] = [
 const IDLE =
   'i=0; while :; do echo "GET /items/$((i += 7)) 200"; [ $((i % 5)) = 0 ] && echo "slow query" >&2; sleep 1; done';
 const BUSY = "timeout 900 sh -c 'while :; do :; done'; exec sleep 9999";
+const HOARDING = "dd if=/dev/zero bs=455M count=1 iflag=fullblock | sleep 9999";
 const resources = (cpu: string, memory: string, limit?: string) => ({
   resources: { requests: { cpu, memory }, limits: { cpu: limit } },
 });
@@ -75,6 +76,22 @@ test("a suggestion relieves a contended node", async ({ page, open }) => {
   await expect(page.locator(".arrows > path").first()).toHaveAttribute("d", /^M/);
   await page.screenshot({ path: "../../target/console/migrating.png" });
   await expect(page.getByRole("table")).toContainText("Succeeded");
+});
+
+test("a node's page has the contention of its card, and a deleted task has no suggestion", async ({ page, open }) => {
+  ["node-1", "node-2"].forEach((node) => ctl(`cordon ${node}`));
+  for (const name of ["left", "right"]) run(name, HOARDING, { container: resources("20m", "32Mi") });
+  ["node-1", "node-2"].forEach((node) => ctl(`uncordon ${node}`));
+  await open("");
+  await expect(page.getByRole("region", { name: "node-3" })).toContainText(/Ready, (Contended|Saturated)/);
+  await open("nodes/node-3");
+  await expect(page.locator(".page-title")).toContainText(/Ready, (Contended|Saturated)/);
+
+  await open("balancer");
+  const rows = page.getByRole("group", { name: "Suggestions" }).getByRole("row", { name: /^task\/(left|right)-0/ });
+  await expect(rows.first()).toBeVisible({ timeout: 300_000 });
+  ctl("delete workload left right");
+  await expect(rows).toHaveCount(0);
 });
 
 test("every view", async ({ page, open }) => {

@@ -3,9 +3,9 @@ import type { ComponentChildren } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import type { ApiError } from "../api";
 import { age, percent, plain, quoted } from "../format";
-import { type Loaded, now } from "../live";
+import { type Loaded, now, outdatedSinceMs } from "../live";
 import { href, param, setParams } from "../router";
-import { loadTone, type Status } from "../status";
+import { CONTENDED, type Status } from "../status";
 
 export type Parent = { children?: ComponentChildren };
 
@@ -64,16 +64,28 @@ export const Problem = ({ error }: { error: ApiError }) => (
   </p>
 );
 
+/** Says how old data is that can't be updated. */
+export const oldAge = (sinceMs?: number) =>
+  sinceMs ? `What you see is at least ${age(now.value - sinceMs)} old.` : "What you see may be out of date.";
+
+/** Greys out what follows it while data can't be updated. The banner does that for the whole page. */
+export const Outdated = ({ of: { error, atMs } }: { of: Loaded<unknown> }) =>
+  error && outdatedSinceMs.value === undefined ? (
+    <p class="notice warn outdated" role="status">
+      {oldAge(atMs)} <Message text={error.message} />
+    </p>
+  ) : null;
+
 /** Shows data once it is there, and until then why it isn't. */
-export function Show<T>({
-  of: { data, error },
-  children,
-}: {
-  of: Loaded<T>;
-  children: (data: T) => ComponentChildren;
-}) {
-  if (data !== undefined) return <>{children(data)}</>;
-  return error ? <Problem error={error} /> : <div class="skeleton" role="status" aria-label="Loading" />;
+export function Show<T>({ of, children }: { of: Loaded<T>; children: (data: T) => ComponentChildren }) {
+  if (of.data === undefined)
+    return of.error ? <Problem error={of.error} /> : <div class="skeleton" role="status" aria-label="Loading" />;
+  return (
+    <>
+      <Outdated of={of} />
+      {children(of.data)}
+    </>
+  );
 }
 
 export const NotFound = ({ kind, name }: { kind: string; name: string }) => (
@@ -133,7 +145,7 @@ export function Meter(props: {
         </span>
       </span>
       <div class="bar" aria-hidden="true">
-        <div class={`used ${loadTone(share(used))}`} style={{ width: percent(share(used)) }} />
+        <div class={`used ${share(used) < CONTENDED ? "good" : "warn"}`} style={{ width: percent(share(used)) }} />
         <div class="reserved" style={{ width: percent(share(reserved)) }} />
       </div>
     </div>

@@ -1,8 +1,8 @@
 // The panels that the pages of tasks, nodes and workloads share.
 import { type Api, pathOf } from "../api";
 import { bytes, cores, count, plain, words } from "../format";
-import { usePoll, useWatch } from "../live";
-import { taskStatus } from "../status";
+import { current, usePoll, useWatch } from "../live";
+import { statusOf } from "../status";
 import { named, Ago, Badge, Command, Empty, Facts, Link, Panel, Show } from "./basics";
 import { Chart, type Marker } from "./chart";
 import { Table } from "./table";
@@ -32,11 +32,19 @@ export function UsageCharts({ kind, name, markers }: Subject & { markers?: Marke
       </Show>
     </Panel>
   );
+  const missing = history.data?.missingNodes ?? [];
   return (
-    <div class="columns">
-      {chart("CPU", "cpuMillis", cores)}
-      {chart("Memory", "workingSetBytes", bytes)}
-    </div>
+    <>
+      {missing.length > 0 && (
+        <p class="notice warn" role="status">
+          The charts are incomplete: no response from {missing.join(", ")}.
+        </p>
+      )}
+      <div class="columns">
+        {chart("CPU", "cpuMillis", cores)}
+        {chart("Memory", "workingSetBytes", bytes)}
+      </div>
+    </>
   );
 }
 
@@ -98,7 +106,7 @@ export function Events({ object }: { object: string }) {
 export function Tasks({ of, name }: { of: "workload" | "node"; name: string }) {
   const tasks = useWatch("tasks", `${of}=${name}`);
   const usage = usePoll<Api<"ListTaskUsageResponse">>("tasks:usage", { [of === "node" ? "nodes" : of]: name }, 10_000);
-  const used = new Map(usage.data?.items.map((one) => [one.task, one.usage]));
+  const used = new Map(current(usage)?.items.map((one) => [one.task, one.usage]));
   const show = (task: Api<"Task">, format: (usage: Api<"TaskUsage">) => string) => {
     const own = used.get(task.metadata.name);
     return own ? format(own) : "–";
@@ -115,7 +123,7 @@ export function Tasks({ of, name }: { of: "workload" | "node"; name: string }) {
               Name: (task) => <Link kind="task" name={task.metadata.name} />,
               Status: (task) => (
                 <>
-                  <Badge status={taskStatus(task)} /> <span class="dim message">{plain(task.message)}</span>
+                  <Badge status={statusOf(task.summary)} /> <span class="dim message">{plain(task.message)}</span>
                 </>
               ),
               ...(of === "workload" && { Node: (task: Api<"Task">) => <Link kind="node" name={task.node} /> }),

@@ -112,11 +112,18 @@ function MigrateAsPlanned({ task }: { task: string }) {
 
 function Suggestions({ migrations, isExpected }: { migrations: Api<"Migration">[]; isExpected: boolean }) {
   const events = useWatch("events", "reason=MigrationSuggested").data ?? [];
-  const open = [...new Map(events.map((event) => [event.object, event])).values()].filter(({ object, at }) => {
+  const recent = [...new Map(events.map((event) => [event.object, event])).values()].filter(
+    ({ at }) => now.value - Date.parse(at) < SUGGESTION_LIFETIME_MS,
+  );
+  const names = recent.map(({ object }) => object.replace("task/", "")).sort();
+  const tasks = useWatch("tasks", `name in (${names.join() || "none"})`).data ?? [];
+  // A suggestion is about the task as it ran then.
+  const open = recent.filter(({ object, at }) => {
+    const task = tasks.find((one) => `task/${one.metadata.name}` === object);
     const isFollowed = migrations.some(
       (one) => `task/${one.task}` === object && Date.parse(one.metadata.createdAt) >= Date.parse(at),
     );
-    return !isFollowed && now.value - Date.parse(at) < SUGGESTION_LIFETIME_MS;
+    return !isFollowed && task?.phase === "running" && Date.parse(task.metadata.createdAt) <= Date.parse(at);
   });
   if (open.length === 0 && !isExpected) return null;
   const apply = ({ object }: Api<"Event">) => {
@@ -132,7 +139,7 @@ function Suggestions({ migrations, isExpected }: { migrations: Api<"Migration">[
       <Table
         label="Suggestions"
         rows={open}
-        empty={<Empty title="No suggestions">No migration would pay off now.</Empty>}
+        empty={<Empty title="No suggestions">The balancer has suggested no migration lately.</Empty>}
         columns={{
           Task: (event) => <ObjectLink object={event.object} />,
           Suggestion: (event) => <span class="message">{plain(event.message)}</span>,

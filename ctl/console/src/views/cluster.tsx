@@ -3,7 +3,7 @@ import { signal } from "@preact/signals";
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import type { Api } from "../api";
 import { bytes, cores, count, percent, plural } from "../format";
-import { now, usePoll, useWatch } from "../live";
+import { current, now, usePoll, useWatch } from "../live";
 import {
   Message,
   Badge,
@@ -13,6 +13,7 @@ import {
   Link,
   matchesSearch,
   Meter,
+  Outdated,
   Page,
   Panel,
   Problem,
@@ -23,7 +24,7 @@ import { Action, dialog } from "../parts/dialog";
 import { paged } from "../parts/table";
 import { href, param } from "../router";
 import { mayOperate } from "../session";
-import { condition, hasSucceeded, isUnderWay, nodeStatus, shares, taskStatus } from "../status";
+import { condition, hasSucceeded, isReady, isUnderWay, shares, statusOf, type Summary } from "../status";
 import { Rebalance } from "./balancer";
 import { Heatmap } from "./heatmap";
 import { Migrate } from "./migrate";
@@ -33,7 +34,8 @@ import { Drain, Uncordon } from "./node";
 type Node = Api<"Node">;
 type Task = Api<"Task">;
 type Migration = Api<"Migration">;
-export type NodeUsage = Map<string | undefined, Api<"UsageSample">>;
+type Measured = Api<"UsageSample"> & { contention?: Summary };
+export type NodeUsage = Map<string | undefined, Measured>;
 
 const NODES_PER_PAGE = 12;
 const TILES_PER_NODE = 24;
@@ -47,8 +49,11 @@ const dragged = signal<Task | undefined>(undefined);
 export function Cluster() {
   const [nodes, migrations] = [useWatch("nodes"), useWatch("migrations")];
   const isLarge = (nodes.data?.length ?? 0) > NODES_PER_PAGE;
-  const measured = usePoll<Api<"ListNodeUsageResponse">>("nodes:usage", {}, isLarge ? 10_000 : 2000).data;
-  const usage: NodeUsage = useMemo(() => new Map(measured?.items.map((one) => [one.node, one])), [measured]);
+  const measured = current(usePoll<Api<"ListNodeUsageResponse">>("nodes:usage", {}, isLarge ? 10_000 : 2000));
+  const usage: NodeUsage = useMemo(
+    () => new Map(measured?.items.map((one) => [one.node, { ...one, contention: measured.contention?.[one.node!] }])),
+    [measured],
+  );
   const actions = (
     <>
       {isLarge && <Search label="Filter nodes" />}
@@ -68,7 +73,7 @@ export function Cluster() {
             </Panel>
           ) : (
             <>
-              <Summary nodes={all} usage={usage} />
+              <Totals nodes={all} usage={usage} />
               {isLarge && <Heatmap nodes={all} usage={usage} />}
               <Nodes
                 nodes={isLarge ? troubledFirst(all, usage) : all}
@@ -95,22 +100,22 @@ export function Cluster() {
 
 function troubledFirst(nodes: Node[], usage: NodeUsage): Node[] {
   const matching = nodes.filter((node) => matchesSearch(node.metadata.name));
-  const tones = matching.map((node) => nodeStatus(node, usage.get(node.metadata.name))[0]);
+  const tones = matching.map((node) => statusOf(node.summary, usage.get(node.metadata.name)?.contention)[0]);
   return ["bad", "warn", "busy", "good", "idle"].flatMap((tone) =>
     matching.filter((_, index) => tones[index] === tone),
   );
 }
 
-function Summary({ nodes, usage }: { nodes: Node[]; usage: NodeUsage }) {
-  const ready = nodes.filter((node) => node.liveness === "ready");
-  const sum = (of: (node: Node, used?: Api<"UsageSample">) => number | undefined) =>
+function Totals({ nodes, usage }: { nodes: Node[]; usage: NodeUsage }) {
+  const ready = nodes.filter(isReady);
+  const sum = (of: (node: Node, used?: Measured) => number | undefined) =>
     ready.reduce((total, node) => total + (of(node, usage.get(node.metadata.name)) ?? 0), 0);
-  const contended = sum((node, used) => Number(["Contended", "Saturated"].includes(nodeStatus(node, used)[1])));
+  const contended = sum((_, used) => Number(!!used?.contention));
   return (
     <div class="summary">
       <div>
         <span class="label">Nodes ready</span>
-        <strong>{count(ready.length)}</strong>{" "}
+        <strong class={ready.length < nodes.length ? "warn" : ""}>{count(ready.length)}</strong>{" "}
         {ready.length < nodes.length && <span class="dim">of {count(nodes.length)}</span>}
       </div>
       <div>
@@ -119,19 +124,19 @@ function Summary({ nodes, usage }: { nodes: Node[]; usage: NodeUsage }) {
       </div>
       <div>
         <span class="label">Tasks placed</span>
-        <strong>{count(sum((node) => node.tasks))}</strong>
+        <strong>{count(nodes.reduce((total, node) => total + node.tasks, 0))}</strong>
       </div>
       <Meter
         label="CPU"
         format={cores}
-        used={sum((_, used) => used?.cpuMillis)}
+        used={usage.size ? sum((_, used) => used?.cpuMillis) : undefined}
         reserved={sum((node) => node.reserved?.cpuMillis)}
         capacity={sum((node) => node.capacity?.cpuMillis)}
       />
       <Meter
         label="Memory"
         format={bytes}
-        used={sum((_, used) => used?.workingSetBytes)}
+        used={usage.size ? sum((_, used) => used?.workingSetBytes) : undefined}
         reserved={sum((node) => node.reserved?.memoryBytes)}
         capacity={sum((node) => node.capacity?.memoryBytes)}
       />
@@ -172,14 +177,14 @@ function Cards({
     useWatch("tasks", `node in (${names.join()})`),
     useWatch("tasks", "phase=pending").data ?? [],
   ];
-  const measured = usePoll<Api<"ListTaskUsageResponse">>("tasks:usage", { nodes: names }, 2000).data;
+  const measured = current(usePoll<Api<"ListTaskUsageResponse">>("tasks:usage", { nodes: names }, 2000));
   const used = new Map(measured?.items.map((one) => [one.task, one.usage]));
   const isFresh = (one: Migration) =>
     hasSucceeded(one) && now.value - Date.parse(one.history.at(-1)!.at) < AFTERGLOW_MS;
   const drawn = migrations.filter((one) => isUnderWay(one) || isFresh(one));
   return (
     <>
-      {tasks.error && !tasks.data && <Problem error={tasks.error} />}
+      {tasks.error && !tasks.data ? <Problem error={tasks.error} /> : <Outdated of={tasks} />}
       {pending.length > 0 && (
         <p class="notice warn">
           {plural(pending.length, "task")} without a node:{" "}
@@ -212,7 +217,7 @@ function Cards({
 
 type CardProps = {
   node: Node;
-  own?: Api<"UsageSample">;
+  own?: Measured;
   tasks?: Task[];
   used: Map<string, Api<"TaskUsage"> | undefined>;
   migrations: Migration[];
@@ -225,12 +230,12 @@ function Card({ node, own, tasks, used, migrations }: CardProps) {
     capacity,
     reserved,
   } = node;
-  const [status, accepts] = [nodeStatus(node, own), dragged.value && dragged.value.node !== name];
+  const [status, accepts] = [statusOf(node.summary, own?.contention), dragged.value && dragged.value.node !== name];
   const share = (task: string) =>
     shares(node, { ...own!, cpuMillis: 0, workingSetBytes: 0, ...used.get(task) })[param("size") ? "memory" : "cpu"];
   const isMoving = (task: Task) => migrations.some((one) => one.task === task.metadata.name);
   const weight = (task: Task) =>
-    Number(isMoving(task)) + Number(taskStatus(task)[0] === "bad") + cells(share(task.metadata.name)) / 13;
+    Number(isMoving(task)) + Number(statusOf(task.summary)[0] === "bad") + cells(share(task.metadata.name)) / 13;
   const largest = new Set(tasks?.toSorted((a, b) => weight(b) - weight(a)).slice(0, TILES_PER_NODE));
   const ghosts = new Set(migrations.filter((one) => [one.source, one.target].includes(name)).map((one) => one.task));
   largest.forEach((task) => ghosts.delete(task.metadata.name));
@@ -258,7 +263,7 @@ function Card({ node, own, tasks, used, migrations }: CardProps) {
           <Action opens={<Drain name={name} />}>Drain…</Action>
         )}
       </header>
-      {status[1] === "Draining" && (
+      {node.draining && !condition(node.conditions, "Drained")?.status && (
         <p class="notice busy">
           <Message text={condition(node.conditions, "Drained")?.message} />
         </p>
@@ -316,7 +321,7 @@ function area(share: number) {
 function Tile({ task, used, share }: { task: Task; used?: Api<"TaskUsage">; share: number }) {
   const { name } = task.metadata;
   const pressure = Math.max(used?.atLimit ? 0 : (used?.cpuPressurePermille ?? 0), used?.memoryPressurePermille ?? 0);
-  const [tone, state] = taskStatus(task);
+  const [tone, state] = statusOf(task.summary);
   const isWaiting = tone === "good" && pressure >= WAITING_PERMILLE;
   const amount = used && (param("size") ? bytes(used.workingSetBytes) : `${cores(used.cpuMillis)} CPU`);
   const detail =

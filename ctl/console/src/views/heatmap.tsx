@@ -3,7 +3,7 @@ import type { Api } from "../api";
 import { percent, plural } from "../format";
 import { Badge, Panel } from "../parts/basics";
 import { href, navigate } from "../router";
-import { nodeStatus, shares } from "../status";
+import { shares, statusOf } from "../status";
 import { color, theme } from "../theme";
 import type { NodeUsage } from "./cluster";
 
@@ -30,7 +30,7 @@ export function Heatmap({ nodes, usage }: { nodes: Api<"Node">[]; usage: NodeUsa
     context.scale(devicePixelRatio, devicePixelRatio);
     nodes.forEach((node, index) => {
       const used = usage.get(node.metadata.name);
-      const [[tone], { cpu, memory }] = [nodeStatus(node, used), shares(node, used)];
+      const [[tone], { cpu, memory }] = [statusOf(node.summary, used?.contention), shares(node, used)];
       context.fillStyle = colors[tone]!;
       context.globalAlpha = tone === "good" ? 0.15 + 0.85 * Math.max(cpu, memory) : 1;
       context.fillRect((index % columns) * cell, Math.floor(index / columns) * cell, cell - 1, cell - 1);
@@ -42,8 +42,8 @@ export function Heatmap({ nodes, usage }: { nodes: Api<"Node">[]; usage: NodeUsa
   const legend = (
     <>
       <Badge status={["good", "Ready"]} />
-      <Badge status={["warn", "Contended"]} />
-      <Badge status={["bad", "Saturated or lost"]} />
+      <Badge status={["warn", "Contended or silent"]} />
+      <Badge status={["bad", "Saturated or not ready"]} />
     </>
   );
   return (
@@ -67,7 +67,8 @@ function Pointed({ node, usage }: { node: Api<"Node">; usage: NodeUsage }) {
   const { cpu, memory } = shares(node, used);
   return (
     <>
-      {node.metadata.name} · CPU {percent(cpu)} · memory {percent(memory)} <Badge status={nodeStatus(node, used)} />
+      {node.metadata.name} · CPU {percent(cpu)} · memory {percent(memory)}{" "}
+      <Badge status={statusOf(node.summary, used?.contention)} />
     </>
   );
 }

@@ -5,14 +5,16 @@ import { bytes, duration, plain, toMs, words } from "../format";
 import { useLoad, useObject, useWatch } from "../live";
 import { Message, named, Badge, Facts, Link, Show } from "../parts/basics";
 import { closeDialog, Confirm, dialog, Modal } from "../parts/dialog";
-import { hasSucceeded, isUnderWay } from "../status";
+import { hasSucceeded, isReady, isUnderWay } from "../status";
+
+export const ENDS_SHELLS = "A migration ends the terminals and `exec` commands in its task after 10 seconds.";
 
 const TARGETS_LISTED = 200;
 const TONES = { blocker: "bad", warning: "warn", info: "idle" } as const;
 
 export function Migrate({ task, to = "" }: { task: string; to?: string }) {
   const [wanted, setWanted] = useState(to);
-  const nodes = useWatch("nodes").data?.filter((node) => node.liveness === "ready" && !node.cordoned) ?? [];
+  const nodes = useWatch("nodes").data?.filter((node) => isReady(node) && !node.cordoned) ?? [];
   const preflight = useLoad(`${task} ${wanted}`, () =>
     post<Api<"PreflightMigrationResponse">>(pathOf("tasks", task, "preflight"), { target: wanted }),
   );

@@ -1,10 +1,11 @@
 import { type Api, pathOf, post, write } from "../api";
 import { bytes, cores, plain, plural } from "../format";
-import { useLoad, useObject } from "../live";
+import { current, useLoad, useObject, usePoll } from "../live";
 import { Message, Ago, Badge, Facts, labels, NotFound, Page, Panel, Show } from "../parts/basics";
 import { Events, Tasks, UsageCharts, Why } from "../parts/details";
 import { Action, Confirm } from "../parts/dialog";
-import { condition, nodeStatus } from "../status";
+import { condition, statusOf } from "../status";
+import { ENDS_SHELLS } from "./migrate";
 
 export function Node({ name }: { name: string }) {
   const node = useObject("nodes", name);
@@ -19,6 +20,11 @@ function Details({ node }: { node: Api<"Node"> }) {
     capabilities,
   } = node;
   const drained = condition(node.conditions, "Drained");
+  const ready = condition(node.conditions, "Ready");
+  // A watch has no measurements.
+  const contention = current(usePoll<Api<"Node">>(pathOf("nodes", name), {}, 2000))?.contention;
+  const status = statusOf(node.summary, contention);
+  const problem = ready?.status ? contention?.message : ready?.message;
   const cordon = (
     <Confirm
       title={`Cordon ${name}`}
@@ -42,7 +48,12 @@ function Details({ node }: { node: Api<"Node"> }) {
     </>
   );
   return (
-    <Page title={name} kind="node" status={nodeStatus(node)} actions={actions}>
+    <Page title={name} kind="node" status={status} actions={actions}>
+      {problem && (
+        <p class={`notice ${status[0]}`}>
+          <Message text={problem} />
+        </p>
+      )}
       {node.draining && !drained?.status && (
         <p class="notice busy">
           <Message text={drained?.message} />
@@ -57,7 +68,7 @@ function Details({ node }: { node: Api<"Node"> }) {
               CPU: `${cores(reserved?.cpuMillis ?? 0)} of ${cores(capacity?.cpuMillis ?? 0)} reserved`,
               Memory: `${bytes(reserved?.memoryBytes ?? 0)} of ${bytes(capacity?.memoryBytes ?? 0)} reserved`,
               Disk: `${bytes(reserved?.diskBytes ?? 0)} of ${bytes(capacity?.diskBytes ?? 0)} reserved`,
-              [node.liveness === "ready" ? "Ready since" : "Lost since"]: <Ago at={node.since} />,
+              [node.liveness === "lost" ? "Lost" : "Connected"]: <Ago at={node.since} />,
               Software: `Dray ${capabilities?.agentVersion}, Linux ${capabilities?.kernel}, ${capabilities?.criu ? `CRIU ${capabilities.criu}` : "no CRIU"}`,
               Labels: labels(node.metadata.labels),
               Taints: node.taints.join(", "),
@@ -94,6 +105,11 @@ export function Drain({ name }: { name: string }) {
                 {migrating.map((task) => (
                   <span class="tag">{task}</span>
                 ))}
+              </p>
+            )}
+            {migrating.length > 0 && (
+              <p class="dim">
+                <Message text={ENDS_SHELLS} />
               </p>
             )}
             <Blocked tasks={blocked} />

@@ -6,7 +6,7 @@ import { Events, UsageCharts, Why } from "../parts/details";
 import { Action } from "../parts/dialog";
 import { lazy } from "../parts/lazy";
 import { href, param } from "../router";
-import { hasSucceeded, taskStatus } from "../status";
+import { hasSucceeded, statusOf } from "../status";
 import { Logs } from "./logs";
 import { Migrate, Progress } from "./migrate";
 
@@ -21,7 +21,7 @@ export function Task({ name, tab = "" }: { name: string; tab?: string }) {
 }
 
 function Details({ task, tab }: { task: Api<"Task">; tab: string }) {
-  const [{ name }, status] = [task.metadata, taskStatus(task)];
+  const [{ name }, status] = [task.metadata, statusOf(task.summary)];
   const container = task.containers.find((one) => one.name === param("container"))?.name ?? "";
   const migrate = (
     <Action on={name} opens={<Migrate task={name} />} disabled={task.phase !== "running" || task.pinned} primary>

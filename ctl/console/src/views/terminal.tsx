@@ -36,7 +36,7 @@ export default function TaskTerminal({ task, container }: { task: string; contai
         <div class="terminal" ref={element} />
       ) : (
         <Empty title="Run a shell in the task">
-          <p>{mayOperate(task) ? "The task can't migrate while the shell runs." : NEEDS_OPERATOR}</p>
+          <p>{mayOperate(task) ? "If the task migrates, the shell is ended after 10 seconds." : NEEDS_OPERATOR}</p>
           {open}
         </Empty>
       )}

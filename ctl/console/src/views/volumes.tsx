@@ -1,21 +1,26 @@
 import type { Api } from "../api";
 import { age, bytes, percent, plain } from "../format";
-import { now, usePoll, useWatch } from "../live";
+import { current, now, usePoll, useWatch } from "../live";
 import { Badge, Empty, Link, matchesSearch, Page, Panel, Search, Show } from "../parts/basics";
 import { Table } from "../parts/table";
-import type { Status } from "../status";
+import { statusOf } from "../status";
 
-function lag({ replica, retiredReplica, replicationError }: Api<"Volume">): Status {
-  const at = replica?.at ?? retiredReplica?.at;
-  if (replica?.inSync) return ["good", "In sync"];
-  if (at) return [replicationError ? "warn" : "good", `${age(now.value - Date.parse(at))} behind`];
-  return replicationError ? ["bad", "No replica"] : replica ? ["busy", "First copy"] : ["idle", "Not replicated"];
+function Replication({ volume: { replication, replica, retiredReplica } }: { volume: Api<"Volume"> }) {
+  if (!replication) return <Badge status={["idle", "Not replicated"]} />;
+  const at = replica?.inSync ? undefined : (replica?.at ?? retiredReplica?.at);
+  const details = [replication.message, at && `the last snapshot is ${age(now.value - Date.parse(at))} old`];
+  return (
+    <>
+      <Badge status={statusOf(replication)} />{" "}
+      <span class="dim message">{plain(details.filter(Boolean).join("; "))}</span>
+    </>
+  );
 }
 
 export function Volumes() {
   const volumes = useWatch("volumes");
   // Only a list says how full a volume is.
-  const measured = usePoll<Api<"ListVolumesResponse">>("volumes", {}, 30_000).data;
+  const measured = current(usePoll<Api<"ListVolumesResponse">>("volumes", {}, 30_000));
   const usage = new Map(measured?.items.map((one) => [one.metadata.name, one.usage]));
   const used = ({ metadata }: Api<"Volume">) => {
     const own = usage.get(metadata.name);
@@ -45,11 +50,7 @@ export function Volumes() {
                 "?>Size": (one) => bytes(one.sizeBytes),
                 "?>Used": used,
                 "?Replica on": (one) => <Link kind="node" name={one.replica?.node} />,
-                Lag: (one) => (
-                  <>
-                    <Badge status={lag(one)} /> <span class="dim message">{plain(one.replicationError)}</span>
-                  </>
-                ),
+                Replication: (one) => <Replication volume={one} />,
               }}
             />
           )}

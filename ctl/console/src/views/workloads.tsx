@@ -23,7 +23,7 @@ import { Action, Confirm } from "../parts/dialog";
 import { Table } from "../parts/table";
 import { href } from "../router";
 import { mayOperate } from "../session";
-import { condition, workloadStatus } from "../status";
+import { condition, statusOf } from "../status";
 
 type Workload = Api<"Workload">;
 
@@ -31,8 +31,7 @@ const typeOf = ({ spec }: Workload) => spec?.type ?? "service";
 const imagesOf = ({ spec }: Workload) =>
   spec?.template?.containers.map(({ image }) => withoutDigest(image)).join(", ") ?? "";
 const isJob = (workload: Workload) => ["job", "cron"].includes(typeOf(workload));
-const tasksOf = (workload: Workload) =>
-  `${workload.status?.[isJob(workload) ? "succeeded" : "ready"]} of ${workload.status?.wanted}`;
+const tasksOf = ({ status }: Workload) => (status?.tasks ? `${status.tasks.ready} of ${status.tasks.all}` : "–");
 
 export function Workloads() {
   const workloads = useWatch("workloads");
@@ -63,7 +62,7 @@ export function Workloads() {
               }
               columns={{
                 Name: (one) => <Link kind="workload" name={one.metadata.name} />,
-                Status: (one) => <Badge status={workloadStatus(one)} />,
+                Status: (one) => <Badge status={statusOf(one.status?.summary)} />,
                 ">Ready": tasksOf,
                 "?Type": (one) => words(typeOf(one)),
                 "?>Revision": (one) => one.status?.revision,
@@ -90,15 +89,20 @@ function Details({ workload }: { workload: Workload }) {
     metadata: { name },
     status,
   } = workload;
-  const [tone, ready] = [workloadStatus(workload)[0], condition(status?.conditions, "Ready")];
+  const summary = statusOf(status?.summary);
+  const ready = condition(status?.conditions, "Ready");
   const rolledBack = condition(status?.conditions, "RolledBack");
-  const problem = status?.rollout ? undefined : rolledBack?.status ? rolledBack : ready?.status ? undefined : ready;
+  // The panel of a rollout has the message of `Ready`.
+  const problems = [!ready?.status && !status?.rollout && ready?.message, rolledBack?.status && rolledBack.message];
   return (
-    <Page title={name} kind="workload" status={workloadStatus(workload)} actions={<Actions workload={workload} />}>
-      {problem && (
-        <p class={`notice ${tone}`}>
-          <Message text={problem.message} />
-        </p>
+    <Page title={name} kind="workload" status={summary} actions={<Actions workload={workload} />}>
+      {problems.map(
+        (problem) =>
+          problem && (
+            <p key={problem} class={`notice ${summary[0]}`}>
+              <Message text={problem} />
+            </p>
+          ),
       )}
       {status?.rollout && <Rollout name={name} status={status} />}
       <div class="columns">
@@ -156,7 +160,7 @@ function Actions({ workload }: { workload: Workload }) {
         {mayOperate(name) ? "Edit" : "Manifest"}
       </a>
       {typeOf(workload) === "service" && (
-        <Action on={name} opens={<Scale name={name} now={workload.status?.wanted ?? 1} />}>
+        <Action on={name} opens={<Scale name={name} now={workload.status?.tasks?.all ?? 1} />}>
           Scale…
         </Action>
       )}
@@ -277,7 +281,7 @@ function History({ name, status }: { name: string; status: Api<"WorkloadStatus">
           "?Created": (one) => <Ago at={one.createdAt} />,
           ">Action": (one) =>
             one.number === status.revision ? (
-              <Badge status={["good", "Current"]} />
+              <Badge status={[one.failure ? "bad" : "idle", "Current"]} />
             ) : (
               <Action on={name} opens={undo(one)}>
                 Roll back…

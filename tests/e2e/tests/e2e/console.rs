@@ -46,6 +46,14 @@ fn console_operates_a_cluster_under_a_client() -> Result<()> {
     })
 }
 
+#[test]
+fn console_shows_what_is_broken() -> Result<()> {
+    with_cluster("console-status", QUORUM, |cluster| {
+        cluster.import("busybox")?;
+        run_browser(cluster, "status.spec.ts")
+    })
+}
+
 /// Also saves a screenshot of every view in `target/console`.
 #[test]
 #[ignore = "takes minutes; run by `make campaigns`"]
