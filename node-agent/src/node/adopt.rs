@@ -35,6 +35,8 @@ use crate::send::lift_throttle;
 
 /// Failure message for operations that an agent restart interrupted.
 const AGENT_RESTARTED: &str = "interrupted by a restart of the node agent";
+/// Failure message for a container of which only the directory is left.
+const NO_RECORD: &str = "the container is gone without an exit status, as after a reboot";
 
 /// How long a restarted agent waits for a container's shim (parent process) to respond. Generous
 /// for a working shim, and a small part of a lease, since a stuck one delays the agent's start.
@@ -332,7 +334,7 @@ fn incoming_instance(
 
 /// The observed state of a task instance whose container, or its shim (parent process), has exited.
 fn exited_instance(state: Option<&ShimState>) -> Instance {
-    let Some(state) = state else { return failed_instance(AGENT_RESTARTED.into()) };
+    let Some(state) = state else { return failed_instance(NO_RECORD.into()) };
     let (exit, reason) = exit_info(state.exit.clone());
     let mut instance = Instance::new(InstanceStage::Exited, exit.at_ms);
     instance.last_exit = Some(exit);

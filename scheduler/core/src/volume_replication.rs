@@ -52,7 +52,7 @@ pub enum FailoverBlocker {
     NeedsConsent { node: NodeName, lag: Duration },
     /// The replication lag exceeds the workload's `maxLag`.
     #[error(
-        "the replica on {node} is {} behind, which exceeds maxLag ({})",
+        "the replica on {node} is up to {} behind, which exceeds maxLag ({})",
         format_duration(*lag),
         format_duration(*max_lag)
     )]

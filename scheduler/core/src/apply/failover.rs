@@ -5,6 +5,8 @@
 //! task's name, its *slot*, and so outlive the task. A *detached* volume has been renamed, so that
 //! its data is kept but no task uses it.
 
+use std::time::Duration;
+
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, VolumeReplica};
 
@@ -179,7 +181,9 @@ fn describe_data_loss(replica: &VolumeReplica, last_write_ms: u64) -> String {
     }
 
     let lag = humantime::format_duration(VolumeGroup::lag(replica, last_write_ms));
-    format!("the last {lag} of writes are missing")
+    let taken = std::time::UNIX_EPOCH + Duration::from_millis(replica.at_ms.unwrap_or_default());
+    let taken = humantime::format_rfc3339_seconds(taken);
+    format!("its snapshot is from {taken}, so at most the last {lag} of writes are missing")
 }
 
 /// Returns the volume's record after a failover: its replica that corresponds to `complete` becomes

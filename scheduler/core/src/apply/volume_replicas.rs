@@ -250,7 +250,7 @@ fn record_replication_error(state: &mut State, volume: Volume, reason: &str) {
         let message = match volume.replicas().find(|replica| replica.at_ms.is_some()) {
             Some(replica) => {
                 let lag = humantime::format_duration(VolumeGroup::lag(replica, state.clock_ms()));
-                format!("the replica on {} is {lag} behind: {reason}", replica.node)
+                format!("the replica on {} is up to {lag} behind: {reason}", replica.node)
             }
             None => format!("the volume has no replica yet: {reason}"),
         };

@@ -74,8 +74,8 @@ pub fn reason(state: &State, task: &Task) -> String {
 /// Explains why nothing fails over from a silent node, and names the way out.
 pub(crate) fn silent_reason(node: &NodeName) -> String {
     format!(
-        "{node} is silent, and counts as lost only while half of the nodes respond; if its \
-         machine is off, run `clusterctl node off {node}`"
+        "{node} is silent; it counts as lost after a while, provided that half of the nodes \
+         respond; if its machine is off, run `clusterctl node off {node}`"
     )
 }
 

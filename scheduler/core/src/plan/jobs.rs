@@ -152,7 +152,7 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
         Some("the cron job is suspended".into())
     } else if delay > cron.starting_deadline {
         let delay = humantime::format_duration(Duration::from_secs(delay.as_secs()));
-        Some(format!("the run is {delay} late because the cluster had no leader"))
+        Some(format!("the run is {delay} late, which exceeds `startingDeadline`"))
     } else if workload.has_active_run() && cron.concurrency_policy == ConcurrencyPolicy::Forbid {
         Some("the previous run is still active".into())
     } else {
