@@ -44,6 +44,7 @@ mod tasks;
 mod trust;
 mod usage;
 mod users;
+mod viewers;
 mod volume_backups;
 mod volume_import;
 mod volumes;

@@ -18,6 +18,7 @@ mod inputs;
 mod limits;
 mod local;
 mod node;
+mod passwords;
 mod read;
 mod report;
 pub mod short_syntax;
@@ -35,6 +36,7 @@ pub use local::files_in;
 pub use node::Diagnostic;
 use node::Node;
 pub use node::{ComposeFile, SourceLocation};
+pub use passwords::looks_secret;
 pub use read::is_compose;
 use report::Diagnostics;
 pub use source::Permissions;
@@ -236,10 +238,13 @@ fn convert_from(
     let mut report = Diagnostics::default();
     let merged = read::project(&inputs, files, options, &mut report);
     // Converting an incomplete tree would only produce follow-up errors for the same mistakes.
-    let project = match report.ok_or_record(merged) {
+    let mut project = match report.ok_or_record(merged) {
         Some(merged) if report.is_ok() => Some(convert::project(&merged, &mut report)),
         _ => None,
     };
+    for workload in project.iter_mut().flat_map(|project| &mut project.workloads) {
+        passwords::keep_from_viewers(&mut workload.manifest, &mut report);
+    }
 
     // Other errors may be mere consequences of the exhausted budget, so report only that.
     if inputs.budget.is_used_up() {

@@ -40,6 +40,8 @@ pub struct SourceLocation {
     pub column: usize,
     /// Path of the value within the YAML document, such as `services.web.ports[0]`.
     pub field: String,
+    /// The name of a variable with a password that was substituted into the value.
+    pub(crate) password: Option<Arc<str>>,
 }
 
 impl SourceLocation {

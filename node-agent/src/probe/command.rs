@@ -139,8 +139,8 @@ fn first_line(output: &[u8]) -> String {
 /// Formats a command for messages. Only the executable is shown, because arguments and scripts
 /// often contain passwords.
 pub(super) fn display_name(command: &[String]) -> String {
-    let line =
-        command.first().and_then(|program| program.split_whitespace().next()).unwrap_or_default();
+    let word = command.first().and_then(|program| program.split_whitespace().next());
+    let line = word.and_then(|word| word.split('=').next()).unwrap_or_default();
     match line.char_indices().nth(MAX_DISPLAY_CHARS) {
         Some((end, _)) => format!("`{}...`", &line[..end]),
         None => format!("`{line}`"),
@@ -157,6 +157,7 @@ mod tests {
             |reply: &[&str]| reply.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         assert_eq!(display_name(&reply(&["redis-cli", "-a", "password", "ping"])), "`redis-cli`");
         assert_eq!(display_name(&reply(&["/bin/sh", "-c", "PASSWORD=x psql"])), "`/bin/sh`");
+        assert_eq!(display_name(&reply(&["PGPASSWORD=x", "psql"])), "`PGPASSWORD`");
         assert_eq!(display_name(&reply(&[&"é".repeat(61)])), format!("`{}...`", "é".repeat(60)));
     }
 

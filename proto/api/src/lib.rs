@@ -22,6 +22,7 @@ mod descriptor;
 pub mod json;
 pub mod manifest;
 pub mod object;
+pub mod redact;
 pub mod route;
 #[cfg(test)]
 mod schema;

@@ -213,8 +213,9 @@ impl Kind for wire::Checkpoint {
 
     own_changes!(Checkpoint);
 
-    fn render(_: &mut View<'_>, checkpoint: &Checkpoint) -> wire::Checkpoint {
+    fn render(view: &mut View<'_>, checkpoint: &Checkpoint) -> wire::Checkpoint {
         let c = checkpoint.clone();
+        let spec = view.api.visible_spec(c.name.namespace(), &c.subject.labels, c.subject.spec);
         wire::Checkpoint {
             metadata: created(c.created_ms),
             phase: wire::CheckpointPhase::from(c.phase).into(),
@@ -230,7 +231,7 @@ impl Kind for wire::Checkpoint {
                 ip: c.subject.ip.to_string(),
                 image_digest: c.subject.image_digest.unwrap_or_default(),
                 base: text(c.subject.base.as_ref()),
-                spec: Some(dray_api::spec::write(c.subject.spec)),
+                spec: Some(spec),
             }),
             file: c.file.map(Into::into),
             stats: Some(c.stats.into()),

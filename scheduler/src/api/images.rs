@@ -146,7 +146,7 @@ impl ImageService for Api {
         Ok(Response::new(wire::InspectImageResponse {
             image: shown,
             manifest: String::from_utf8_lossy(&documents.manifest).into_owned(),
-            configuration: String::from_utf8_lossy(&documents.configuration).into_owned(),
+            configuration: self.visible_configuration(&documents.configuration),
         }))
     }
 

@@ -185,9 +185,10 @@ impl Kind for wire::Workload {
     }
 
     fn render(view: &mut View<'_>, workload: &Arc<Workload>) -> wire::Workload {
+        let Workload { name, labels, spec, .. } = &**workload;
         let mut rendered = wire::Workload {
             metadata: created(workload.created_ms),
-            spec: Some(dray_api::spec::write(workload.spec.clone())),
+            spec: Some(view.api.visible_spec(name.namespace(), labels, spec.clone())),
             status: Some(render_status(view, workload)),
         };
 

@@ -24,6 +24,7 @@ mod sessions;
 mod speed;
 mod trust;
 mod users;
+mod viewers;
 
 use dray_proto::status::{Reason, violations};
 use dray_proto::v1 as wire;

@@ -8,6 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use super::{Context, Service, copy_fields, document, is_external, sanitize_name, units};
 use crate::limits::ITEMS_MAX;
 use crate::node::{Node, Result, choice, resolve_path};
+use crate::passwords::looks_secret;
 use crate::read::dotenv;
 use crate::{External, Manifest};
 
@@ -272,14 +273,4 @@ fn read_env_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMa
     }
 
     Ok(variables)
-}
-
-fn looks_secret(name: &str, value: &str) -> bool {
-    let name = name.to_uppercase();
-    let by_name = ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "SALT", "AUTH"]
-        .iter()
-        .any(|word| name.contains(word));
-    let login = value.split_once("://").and_then(|(_, rest)| rest.split_once('@'));
-    (by_name && !name.ends_with("_FILE") && !value.is_empty())
-        || login.is_some_and(|(login, _)| login.contains(':'))
 }

@@ -1,7 +1,10 @@
 //! Interpolates `$NAME` and `${NAME:-default}` (Compose specification, "Interpolation").
 
+use std::cell::RefCell;
+
 use crate::inputs::{Scope, TEXT_BYTES_MAX};
 use crate::node::{Node, Value};
+use crate::passwords::is_password;
 use crate::report::Diagnostics;
 
 /// Maximum nesting depth of braces in a `${...}` variable interpolation. It bounds the recursion,
@@ -14,8 +17,11 @@ pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// Interpolates `${NAME}` variables in all values of a YAML tree. Keys are left unchanged.
 pub(super) fn interpolate(node: &mut Node, variables: &Scope<'_>, report: &mut Diagnostics) {
     if let Value::Text(text) | Value::Plain(text) = &mut node.value {
-        match expand(text, &|name| variables.get(name)) {
-            Ok(expanded) => *text = expanded,
+        match expand_and_find_password(text, variables) {
+            Ok((expanded, password)) => {
+                *text = expanded;
+                node.location.password = password.map(Into::into);
+            }
             Err(problem) => report.error(node, problem),
         }
     }
@@ -23,6 +29,25 @@ pub(super) fn interpolate(node: &mut Node, variables: &Scope<'_>, report: &mut D
     for child in node.children_mut() {
         interpolate(child, variables, report);
     }
+}
+
+/// Like [`expand`], and also names a variable whose password is in the result.
+fn expand_and_find_password(
+    text: &str,
+    variables: &Scope<'_>,
+) -> Result<(String, Option<String>), String> {
+    let last_password = RefCell::new(None);
+    let expanded = expand(text, &|name| {
+        let value = variables.get(name)?;
+        if is_password(name, &value) {
+            last_password.replace(Some((name.to_owned(), value.clone())));
+        }
+        Some(value)
+    })?;
+
+    // `${NAME:+text}` reads a variable without showing it.
+    let shown = last_password.into_inner().filter(|(_, value)| expanded.contains(value));
+    Ok((expanded, shown.map(|(name, _)| name)))
 }
 
 /// Interpolates variables in a string. Unlike in Docker, an unset variable without a default is an

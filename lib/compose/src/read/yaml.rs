@@ -95,5 +95,6 @@ fn location(file: &Arc<ComposeFile>, position: Position, field: &str) -> SourceL
         line: position.line,
         column: position.column,
         field: field.trim_start_matches('.').chars().take(FIELD_CHARS_MAX).collect(),
+        password: None,
     }
 }

@@ -55,7 +55,13 @@ pub(super) fn find(
 
     let error =
         if seen_unexecutable { CommandError::NotExecutable } else { CommandError::NotFound };
-    Err(error(name.clone()))
+    // Viewers read the error, and a whole command line that was given as one word may have a
+    // password.
+    let shown = match name.find([' ', '\t', '\n', '=']) {
+        Some(end) => format!("{}...", &name[..=end]),
+        None => name.clone(),
+    };
+    Err(error(shown))
 }
 
 /// Returns the paths to try for the command `name`, in search order. `PATH` comes from `env`, and
@@ -113,6 +119,7 @@ mod tests {
         check(&["/bin/sh"], &["PATH="], "/", Ok("/bin/sh"));
         check(&["./sh"], &[], "/bin", Ok("/bin/./sh"));
         check(&["no-such"], &[], "/", Err(CommandError::NotFound("no-such".into())));
+        check(&["cli -a hunter2"], &[], "/", Err(CommandError::NotFound("cli ...".into())));
         check(&["/etc/passwd"], &[], "/", Err(CommandError::NotExecutable("/etc/passwd".into())));
         check(&["/etc"], &[], "/", Err(CommandError::NotExecutable("/etc".into())));
         check(&[], &[], "/", Err(CommandError::Empty));
