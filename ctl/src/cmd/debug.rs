@@ -1,18 +1,21 @@
-//! `debug bundle`: writes a support bundle, an archive of diagnostic data with `env:` values
-//! redacted.
+//! `debug bundle`: writes a support bundle, an archive of diagnostic data without the values of
+//! Secrets.
 //!
 //! ```text
 //! cluster -> lists -> redact -> JSON, descriptions, logs --+-> temporary archive
 //!                                local cluster's daemons --'     '-> rename into place
 //! ```
 //!
-//! The command doesn't modify the cluster or upload anything. Parts that can't be collected are
-//! listed in the archive.
+//! The command changes no object and uploads nothing. Parts that can't be collected are listed in
+//! the archive.
 
 mod archive;
 mod collect;
+mod guess;
 mod redact;
 mod report;
+mod search;
+mod secrets;
 mod select;
 mod tail;
 
@@ -56,8 +59,12 @@ objects, and the last 1000 log lines of each task. For a `clusterctl local` clus
 contains the scheduler and agent logs. errors.txt lists anything that could not be collected.
 
 WARNING: task logs may contain your users' data. Exclude them with --no-logs, or review them before
-sharing the bundle. Values of env: are replaced with <redacted>, including in logs. Secrets from
-other sources (arguments, files, previous values) are not detected.
+sharing the bundle.
+
+The values of Secrets are replaced with <redacted>, also where they are escaped or in Base64 or
+hexadecimal, and so are variables and arguments that look like passwords. To find those values, the
+command reads every Secret, which the cluster records. Logs and arguments are left out if you may
+not read their namespace's Secrets, and so is the log of a task that has a Secret's former value.
 
 The file is readable only by you. clusterctl never uploads it or overwrites an existing file. See
 docs/install.md for the full contents.

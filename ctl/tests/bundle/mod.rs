@@ -32,6 +32,7 @@ fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
         workloads: Box::new(|_| {
             Ok(wire::ListWorkloadsResponse { items: vec![workload()], ..Default::default() })
         }),
+        secrets: Box::new(|_| Ok(wire::ListSecretsResponse::default())),
         tasks: Box::new(|_| Ok(wire::ListTasksResponse { items: tasks(), ..Default::default() })),
         migrations: Box::new(|_| {
             let failed =
@@ -166,6 +167,7 @@ fn redacts_env_values_and_reports_missing_parts() {
             "logs/web-0.log",
             "logs/web-0.previous.log",
             "migrations.json",
+            "secrets.json",
             "status.json",
             "tasks.json",
             "version.json",
@@ -239,6 +241,27 @@ fn skips_logs_if_workloads_are_unavailable() {
         "{errors}"
     );
 
+    assert!(requests.all().is_empty());
+}
+
+#[test]
+fn skips_logs_and_arguments_if_a_secret_is_unreadable() {
+    let requests = Recorder::default();
+    let secret = wire::Secret { metadata: named("login"), ..Default::default() };
+    let script = Script {
+        secrets: Box::new(move |_| {
+            Ok(wire::ListSecretsResponse { items: vec![secret.clone()], ..Default::default() })
+        }),
+        reveal: Box::new(|_| Err(Status::permission_denied("ann is a viewer"))),
+        ..leaky_script(requests.clone())
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("case.tar.gz");
+    let line = format!("debug bundle -o {}", file.display());
+    let (code, _, err) = Schedulers::new().with(script).run(&line);
+    assert!(code == 0 && err.contains("ann is a viewer"), "{err}");
+
+    assert!(!unpack(&file)["workloads.json"].contains("--token"));
     assert!(requests.all().is_empty());
 }
 

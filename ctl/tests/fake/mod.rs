@@ -44,6 +44,8 @@ pub(crate) struct Script {
     pub(crate) workloads: Handler<wire::ListWorkloadsRequest, wire::ListWorkloadsResponse>,
     pub(crate) tasks: Handler<wire::ListTasksRequest, wire::ListTasksResponse>,
     pub(crate) migrations: Handler<wire::ListMigrationsRequest, wire::ListMigrationsResponse>,
+    pub(crate) secrets: Handler<wire::ListSecretsRequest, wire::ListSecretsResponse>,
+    pub(crate) reveal: Handler<wire::RevealSecretRequest, wire::SecretValues>,
     /// If set, serves all RPCs instead of the handlers: it records them and fails with `NotFound`.
     pub(crate) spy: Option<Recorder<String>>,
 }
@@ -82,6 +84,8 @@ impl Default for Script {
             workloads: Box::new(|_| unimplemented()),
             tasks: Box::new(|_| unimplemented()),
             migrations: Box::new(|_| unimplemented()),
+            secrets: Box::new(|_| unimplemented()),
+            reveal: Box::new(|_| unimplemented()),
             spy: None,
         }
     }

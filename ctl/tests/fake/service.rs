@@ -102,6 +102,8 @@ fn route(script: Arc<Script>, call: http::Request<Body>) -> Reply {
         "ListWorkloads" => unary(call, move |request| (script.workloads)(request)),
         "ListTasks" => unary(call, move |request| (script.tasks)(request)),
         "ListMigrations" => unary(call, move |request| (script.migrations)(request)),
+        "ListSecrets" => unary(call, move |request| (script.secrets)(request)),
+        "RevealSecret" => unary(call, move |request| (script.reveal)(request)),
         "WatchWorkloads" => watch!(call, script, Workload, WatchWorkloadsResponse),
         "WatchTasks" => watch!(call, script, Task, WatchTasksResponse),
         "WatchMigrations" => watch!(call, script, Migration, WatchMigrationsResponse),

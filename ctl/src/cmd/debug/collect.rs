@@ -10,15 +10,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use dray_api::Object as _;
 use dray_client::{CallError, Client};
 use dray_host::clock::unix_ms;
+use dray_model::ingress::ROUTES_SECRET;
 use dray_proto::v1 as wire;
+use dray_proto::v1::secret_service_client::SecretServiceClient;
 use serde::Serialize;
 use tonic::Code;
 
 use super::archive::BundleArchive;
-use super::redact::Redactor;
+use super::redact::{Redactor, remove_quoted_logs};
 use super::report::BundleSummary;
+use super::secrets::KnownSecrets;
 use super::select::{MAX_DESCRIBED_PER_KIND, MAX_TASK_LOGS, objects_to_describe, tasks_to_log};
 use super::tail;
 use crate::cluster_status::status;
@@ -152,7 +156,8 @@ impl<'a> BundleCollector<'a> {
 
         // Everything below is rendered from these lists, so they are redacted first.
         self.fetch_lists(clients).await;
-        self.redact_lists();
+        let known = self.read_secrets(&clients.normal).await;
+        self.redact_lists(known, with_task_logs)?;
         self.add_status(status.as_ref())?;
         self.add_lists()?;
         self.add_descriptions()?;
@@ -183,13 +188,51 @@ impl<'a> BundleCollector<'a> {
         }
     }
 
-    /// Redacts environment variable values from all cluster objects fetched for the support bundle.
-    fn redact_lists(&mut self) {
-        self.secrets = Redactor::from_objects(self.lists.iter().flat_map(|(_, objects)| objects));
-        let objects = self.lists.iter_mut().flat_map(|(_, objects)| objects);
-        for object in objects {
+    /// Reads the values of all Secrets, so that they can be searched for.
+    async fn read_secrets(&mut self, client: &Client) -> KnownSecrets {
+        let Some(objects) = self.fetched(ObjectKind::Secret).map(<[Object]>::to_vec) else {
+            return KnownSecrets::default();
+        };
+
+        let mut known = KnownSecrets::listed();
+        let mut is_responsive = true;
+        for object in &objects {
+            let Object::Secret(secret) = object else { continue };
+            // The leader generates this one from specs and other Secrets, at each change of a
+            // route.
+            if secret.name() == ROUTES_SECRET {
+                continue;
+            }
+
+            let mut values = None;
+            if is_responsive && known.covers(object.namespace()) {
+                self.show_progress(format_args!("reading secret/{}", secret.name()));
+                match reveal(client, secret.name()).await {
+                    Ok(revealed) => values = Some(revealed),
+                    Err(error) => {
+                        is_responsive = !is_unresponsive(&error);
+                        let what = format_args!("logs and arguments in {}", object.namespace());
+                        let why = format_args!("failed to read the values to redact: {error}");
+                        self.record_missing(what, why);
+                    }
+                }
+            }
+            known.add(secret, values);
+        }
+
+        known
+    }
+
+    /// Redacts all fetched objects.
+    fn redact_lists(&mut self, known: KnownSecrets, with_task_logs: bool) -> Result<()> {
+        self.secrets = Redactor::new(self.lists.iter().flat_map(|(_, objects)| objects), known)?;
+        for object in self.lists.iter_mut().flat_map(|(_, objects)| objects) {
+            if !with_task_logs {
+                remove_quoted_logs(object);
+            }
             self.secrets.redact_object(object);
         }
+        Ok(())
     }
 
     fn add_status(&mut self, status: Option<&wire::Cluster>) -> Result<()> {
@@ -256,12 +299,23 @@ impl<'a> BundleCollector<'a> {
         if self.fetched(ObjectKind::Workload).is_none() {
             self.record_missing(
                 "logs/",
-                "skipped because the `env:` values to redact could not be fetched",
+                "skipped because the values to redact could not be fetched",
             );
             return Ok(());
         }
 
-        let tasks = self.fetched(ObjectKind::Task).unwrap_or_default().to_vec();
+        let mut tasks = self.fetched(ObjectKind::Task).unwrap_or_default().to_vec();
+        let count = tasks.len();
+        tasks.retain(|task| self.can_redact_log(task));
+        if tasks.len() < count {
+            let why = format_args!(
+                "skipped the logs of {} tasks that may have a Secret's former or unreadable value, \
+                 which can't be redacted; review them with `clusterctl logs`",
+                count - tasks.len()
+            );
+            self.record_missing("logs/", why);
+        }
+
         let (chosen, left_out) = tasks_to_log(&tasks);
         if left_out > 0 {
             self.record_missing(
@@ -271,6 +325,15 @@ impl<'a> BundleCollector<'a> {
         }
 
         logs::collect(self, client, &chosen).await
+    }
+
+    fn can_redact_log(&self, task: &Object) -> bool {
+        let Object::Task(wire::Task { workload: name, revision, .. }) = task else { return false };
+        let workloads = self.fetched(ObjectKind::Workload).unwrap_or_default();
+        workloads.iter().any(|object| {
+            matches!(object, Object::Workload(workload)
+                if workload.name() == name && self.secrets.known.covers_revision(workload, *revision))
+        })
     }
 
     /// Collects the logs of a local cluster's schedulers and agents.
@@ -288,8 +351,8 @@ impl<'a> BundleCollector<'a> {
         if !logs.is_empty() && self.fetched(ObjectKind::Workload).is_none() {
             self.record_missing(
                 "daemons/",
-                "not redacted because the `env:` values could not be fetched; these logs usually \
-                 contain none",
+                "not redacted because the values could not be fetched; these logs usually contain \
+                 none",
             );
         }
 
@@ -318,7 +381,7 @@ impl<'a> BundleCollector<'a> {
     /// Adds a file to the support bundle and counts it in `files_collected`.
     pub(super) fn add(&mut self, name: &str, content: &[u8]) -> Result<()> {
         self.files_collected += 1;
-        self.archive.add(name, content)
+        self.archive.add(name, &self.secrets.redact_file(content))
     }
 
     /// Records that a part of the support bundle couldn't be collected, and why, for `errors.txt`.
@@ -332,6 +395,13 @@ impl<'a> BundleCollector<'a> {
             self.waiting.set_message(self.out, text.to_string());
         }
     }
+}
+
+async fn reveal(client: &Client, name: &str) -> Result<wire::SecretValues, CallError> {
+    let request = wire::RevealSecretRequest { name: name.into(), key: String::new() };
+    let call =
+        async |channel| SecretServiceClient::new(channel).reveal_secret(request.clone()).await;
+    client.call(call).await
 }
 
 /// Converts an object name to a safe file name.

@@ -1,100 +1,150 @@
-//! Redacts environment variable values from the contents of a support bundle. Does no I/O.
+//! Redacts the contents of a support bundle. Does no I/O.
 //!
-//! Every `env` value and HTTP header value in a workload spec is replaced, and free-form text is
-//! searched for the `env` values. The search skips short values and values equal to an object name,
-//! since those also occur in text for other reasons.
+//! Texts are searched for the values of the cluster's Secrets, and for the values in specs that
+//! look like passwords. What could hold a value that isn't known is removed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use anyhow::{Context, Result};
+use dray_api::redact::{
+    REDACTED, TextFields, containers, hide_arguments, hide_variables, is_interpolated,
+};
 use dray_proto::v1 as wire;
-use dray_proto::v1::hook::Action;
-use dray_proto::v1::probe::Check;
 
+use super::guess::{is_harmless, passwords_in};
+use super::search::{DISTINCT_BYTES_MIN, Search, forms};
+use super::secrets::KnownSecrets;
 use crate::object::Object;
 
-/// Placeholder for a redacted value.
-pub(super) const REDACTED: &str = "<redacted>";
-/// Minimum length in bytes of an environment variable value that is redacted from free text such as
-/// logs. Redacting `true` or `80` would make the text unreadable.
-const MIN_VALUE_BYTES: usize = 6;
+/// How a condition's message starts each line that it quotes from a log.
+const QUOTED_LINE: &str = "\n  | ";
 
-/// Finds and redacts environment variable values. Deliberately not `Debug`, so that the values are
-/// never printed.
+/// Finds and redacts secret values.
 #[derive(Default)]
 pub(super) struct Redactor {
-    /// The environment variable values to redact, indexed by their first bytes. Values with the
-    /// same prefix are sorted longest first.
-    by_prefix: BTreeMap<[u8; MIN_VALUE_BYTES], Vec<Vec<u8>>>,
+    pub(super) known: KnownSecrets,
+    in_text: Search,
+    /// The Secrets' values that can't be mistaken for a name, or for a part of JSON's syntax.
+    in_any_field: Search,
 }
 
 impl Redactor {
-    /// Creates a redactor for the environment variable values in the specs of these cluster
-    /// objects. Values equal to an object's name are skipped, since names appear in text for other
-    /// reasons.
-    pub(super) fn from_objects<'a>(objects: impl Iterator<Item = &'a Object> + Clone) -> Redactor {
-        let names: BTreeSet<String> = objects.clone().map(|object| object.name()).collect();
-        let mut secrets = Redactor::default();
-        for value in objects.flat_map(values).filter(|value| !names.contains(*value)) {
-            for form in forms(value).iter() {
-                secrets.insert(form.as_bytes());
-            }
+    /// Creates a redactor for the `known` Secrets, and for the passwords in the objects' specs.
+    pub(super) fn new<'a>(
+        objects: impl Iterator<Item = &'a Object> + Clone,
+        known: KnownSecrets,
+    ) -> Result<Redactor> {
+        // A short value, or an object's name, appears for other reasons too.
+        let names: BTreeSet<Vec<u8>> = objects.clone().map(|object| object.name().into()).collect();
+        let is_distinct =
+            |value: &[u8]| value.len() >= DISTINCT_BYTES_MIN && !names.contains(value);
+
+        let mut guessed: Vec<String> =
+            objects.filter_map(|object| object.spec()).flat_map(passwords_of).collect();
+        for text in known.values.iter().filter_map(|value| str::from_utf8(value).ok()) {
+            guessed.extend(passwords_in(text).into_iter().map(String::from));
         }
-        secrets
+        let guessed = guessed.iter().map(String::as_bytes).filter(|value| is_distinct(value));
+
+        let stored = known.values.iter().map(Vec::as_slice);
+        let in_text = stored.clone().chain(guessed).flat_map(forms);
+        let in_any_field = stored
+            .filter(|value| !value.trim_ascii().contains(&b'\n'))
+            .flat_map(forms)
+            .filter(|form| {
+                is_distinct(form) && !form.contains(&b'"') && !form.iter().all(u8::is_ascii_digit)
+            });
+
+        let failure = "failed to index the values to redact";
+        let in_text = Search::new(in_text.collect()).context(failure)?;
+        let in_any_field = Search::new(in_any_field.collect()).context(failure)?;
+        Ok(Redactor { known, in_text, in_any_field })
     }
 
-    fn insert(&mut self, value: &[u8]) {
-        let Some(start) = value.first_chunk() else { return };
-        let alike = self.by_prefix.entry(*start).or_default();
-        if !alike.iter().any(|known| known == value) {
-            alike.push(value.to_owned());
-            alike.sort_by_key(|known| std::cmp::Reverse(known.len()));
-        }
-    }
-
-    /// Returns `text` with all known environment variable values redacted.
+    /// Redacts free text, such as a log.
     pub(super) fn redact(&self, text: &[u8]) -> Vec<u8> {
-        let mut clean = Vec::with_capacity(text.len());
-        let mut rest = text;
-        while let [first, after @ ..] = rest {
-            if let Some(found) = self.match_len(rest) {
-                clean.extend_from_slice(REDACTED.as_bytes());
-                rest = &rest[found..];
-            } else {
-                clean.push(*first);
-                rest = after;
-            }
-        }
-
-        clean
+        self.in_text.redact(text)
     }
 
-    /// Returns the length of the longest environment variable value to redact that `text` starts
-    /// with.
-    fn match_len(&self, text: &[u8]) -> Option<usize> {
-        let alike = self.by_prefix.get(text.first_chunk()?)?;
-        alike.iter().find(|value| text.starts_with(value)).map(Vec::len)
-    }
-
-    /// Returns the UTF-8 `text` with all known environment variable values redacted.
     pub(super) fn redact_text(&self, text: &str) -> String {
         String::from_utf8_lossy(&self.redact(text.as_bytes())).into_owned()
     }
 
-    /// Redacts environment variable values from a cluster object's spec and status messages, in
-    /// place.
+    /// Redacts a finished file, for a Secret's value in a field that isn't free text, such as a
+    /// label.
+    pub(super) fn redact_file(&self, content: &[u8]) -> Vec<u8> {
+        self.in_any_field.redact(content)
+    }
+
+    /// Redacts an object's spec and status messages, in place.
     pub(super) fn redact_object(&self, object: &mut Object) {
+        let is_covered = self.known.covers(object.namespace());
+        let has_unknown_arguments = !is_covered || is_interpolated(&object.metadata().labels);
         if let Some(spec) = object.spec_mut() {
-            self.redact_each(redact_spec(spec));
+            if has_unknown_arguments {
+                hide_arguments(spec);
+            }
+            hide_variables(spec, |one| !is_covered || !is_harmless(&one.name, &one.value));
+            self.redact_spec(spec);
+        }
+
+        if let Object::Workload(workload) = object
+            && failed_revisions(workload).iter().any(|n| !self.known.covers_revision(workload, *n))
+        {
+            remove_quoted_logs(object);
         }
         self.redact_each(object.texts_mut());
         self.redact_each(status_texts(object));
     }
 
-    fn redact_each(&self, texts: Vec<&mut String>) {
+    fn redact_spec(&self, spec: &mut wire::WorkloadSpec) {
+        for route in &mut spec.ingress {
+            self.redact_each([&mut route.path, &mut route.redirect, &mut route.directives]);
+        }
+        if let Some(template) = &mut spec.template {
+            self.redact_each(template.node_selector.values_mut());
+        }
+
+        for container in containers(spec) {
+            let TextFields { commands, requests } = TextFields::of(container);
+            self.redact_each(commands.into_iter().flatten());
+            for request in requests {
+                self.redact_each([&mut request.path]);
+                // Headers are often credentials.
+                for value in request.headers.values_mut() {
+                    *value = REDACTED.into();
+                }
+            }
+            self.redact_each(other_texts(container));
+        }
+    }
+
+    fn redact_each<'t>(&self, texts: impl IntoIterator<Item = &'t mut String>) {
         for text in texts {
             *text = self.redact_text(text);
         }
     }
+}
+
+/// Removes the last log lines of failed tasks from a workload's status.
+pub(super) fn remove_quoted_logs(object: &mut Object) {
+    let Object::Workload(wire::Workload { status: Some(status), .. }) = object else { return };
+    let rollouts = status.revisions.iter_mut().flat_map(|revision| &mut revision.failure);
+    for failure in rollouts.chain(status.runs.iter_mut().flat_map(|run| &mut run.failure)) {
+        failure.last_logs.clear();
+    }
+
+    for wire::Condition { message, .. } in &mut status.conditions {
+        message.truncate(message.find(QUOTED_LINE).unwrap_or(message.len()));
+    }
+}
+
+/// Returns the numbers of a workload's revisions and runs that have failed.
+fn failed_revisions(workload: &wire::Workload) -> Vec<u64> {
+    let Some(status) = &workload.status else { return Vec::new() };
+    let revisions = status.revisions.iter().filter(|revision| revision.failure.is_some());
+    let runs = status.runs.iter().filter(|run| run.failure.is_some());
+    revisions.map(|revision| revision.number).chain(runs.map(|run| run.number)).collect()
 }
 
 /// Returns the messages of an object's conditions, and a workload's failures. Both quote other
@@ -117,34 +167,10 @@ fn status_texts(object: &mut Object) -> Vec<&mut String> {
     conditions.iter_mut().map(|condition| &mut condition.message).chain(failures).collect()
 }
 
-/// Redacts all environment and header values in a spec, and returns its free-form strings for
-/// further redaction.
-fn redact_spec(spec: &mut wire::WorkloadSpec) -> Vec<&mut String> {
-    let mut texts = Vec::new();
-    for route in &mut spec.ingress {
-        texts.extend([&mut route.path, &mut route.redirect, &mut route.directives]);
-    }
-
-    if let Some(template) = &mut spec.template {
-        texts.extend(template.node_selector.values_mut());
-        for container in template.init_containers.iter_mut().chain(&mut template.containers) {
-            texts.extend(redact_container(container));
-        }
-    }
-
-    texts
-}
-
-/// Redacts a container's environment and header values, and returns its free-form strings.
-fn redact_container(container: &mut wire::Container) -> Vec<&mut String> {
-    // An empty value isn't secret, and is often the misconfiguration being debugged.
-    for variable in container.env.iter_mut().filter(|variable| !variable.value.is_empty()) {
-        variable.value = REDACTED.to_owned();
-    }
-
+/// Returns the free-form strings of a container, besides its [`TextFields`].
+fn other_texts(container: &mut wire::Container) -> Vec<&mut String> {
     let mut texts = vec![&mut container.working_dir, &mut container.user, &mut container.hostname];
-    texts.extend(&mut container.command);
-    texts.extend(&mut container.args);
+    texts.extend(container.env.iter_mut().map(|variable| &mut variable.value));
     texts.extend(container.volumes.iter_mut().map(|volume| &mut volume.mount_path));
     texts.extend(container.tmpfs.iter_mut().map(|tmpfs| &mut tmpfs.mount_path));
     texts.extend(container.files.iter_mut().map(|file| &mut file.path));
@@ -155,60 +181,43 @@ fn redact_container(container: &mut wire::Container) -> Vec<&mut String> {
     let probes =
         [&mut container.healthcheck, &mut container.readiness_probe, &mut container.liveness_probe];
     for probe in probes.into_iter().flatten() {
-        match &mut probe.check {
-            Some(Check::Exec(exec)) => texts.extend(&mut exec.command),
-            Some(Check::Http(http)) => texts.push(redact_headers(http)),
-            Some(Check::Grpc(grpc)) => texts.push(&mut grpc.service),
-            Some(Check::Tcp(_) | Check::Disable(_)) | None => {}
-        }
-    }
-
-    if let Some(lifecycle) = &mut container.lifecycle {
-        for hook in lifecycle.post_start.iter_mut().chain(&mut lifecycle.pre_stop) {
-            match &mut hook.action {
-                Some(Action::Exec(exec)) => texts.extend(&mut exec.command),
-                Some(Action::Http(http)) => texts.push(redact_headers(http)),
-                Some(Action::Sleep(_)) | None => {}
-            }
+        if let Some(wire::probe::Check::Grpc(grpc)) = &mut probe.check {
+            texts.push(&mut grpc.service);
         }
     }
 
     texts
 }
 
-/// Redacts a request's header values, which are often credentials, and returns its path.
-fn redact_headers(http: &mut wire::HttpCheck) -> &mut String {
-    for value in http.headers.values_mut() {
-        *value = REDACTED.to_owned();
+/// Returns the values in a spec's variables and command lines that may be passwords.
+fn passwords_of(spec: &wire::WorkloadSpec) -> Vec<String> {
+    let mut spec = spec.clone();
+    let mut passwords = Vec::new();
+    for container in containers(&mut spec) {
+        for variable in container.env.iter().filter(|one| !is_harmless(&one.name, &one.value)) {
+            passwords.push(variable.value.clone());
+            passwords.extend(passwords_in(&variable.value).into_iter().map(String::from));
+        }
+        for command in TextFields::of(container).commands {
+            passwords.extend(passwords_in(&command.join(" ")).into_iter().map(String::from));
+        }
     }
-    &mut http.path
-}
-
-/// The values of the environment variables in an object's spec.
-fn values(object: &Object) -> impl Iterator<Item = &str> {
-    let template = object.spec().and_then(|spec| spec.template.as_ref());
-    let containers = template
-        .into_iter()
-        .flat_map(|template| template.init_containers.iter().chain(&template.containers));
-    containers.flat_map(|container| &container.env).map(|variable| variable.value.as_str())
-}
-
-/// Returns the forms in which an environment variable's value may appear in text such as logs:
-/// verbatim, JSON-escaped, Rust-escaped, and split into lines.
-fn forms(value: &str) -> Vec<String> {
-    let unquoted = |quoted: String| quoted[1..quoted.len() - 1].to_owned();
-    let mut forms = vec![
-        value.to_owned(),
-        unquoted(serde_json::Value::from(value).to_string()),
-        unquoted(format!("{value:?}")),
-    ];
-    forms.extend(value.lines().map(|line| line.trim().to_owned()));
-    forms
+    passwords
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use dray_proto::v1::hook::Action;
+    use dray_proto::v1::probe::Check;
+
     use super::*;
+
+    /// Returns the redactor for a cluster that has no Secrets.
+    fn redactor(objects: &[Object]) -> Redactor {
+        Redactor::new(objects.iter(), KnownSecrets::listed()).unwrap()
+    }
 
     fn workload(name: &str, env: &[(&str, &str)], args: &[&str]) -> Object {
         let env = env.iter().map(|(name, value)| wire::EnvVar {
@@ -235,7 +244,7 @@ mod tests {
             ("HOST", "shop-db"),
         ];
         let objects = [workload("web", &env, &[]), workload("shop-db", &[], &[])];
-        let secrets = Redactor::from_objects(objects.iter());
+        let secrets = redactor(&objects);
 
         for (text, clean) in [
             ("", ""),
@@ -255,13 +264,35 @@ mod tests {
     }
 
     #[test]
-    fn redacts_env_values_and_keeps_names() {
-        let env = [("SHORT", "x"), ("EMPTY", ""), ("LONG", "hunter2-and-more"), ("NAME", "web")];
+    fn redacts_env_values_but_keeps_names_and_plain_settings() {
+        let env =
+            [("PIN", "1"), ("EMPTY", ""), ("LONG", "hunter2-and-more"), ("COLOR", "dark-green")];
         let mut object = workload("web", &env, &["--token=hunter2-and-more", "-v"]);
-        let secrets = Redactor::from_objects([object.clone()].iter());
+        let secrets = redactor(std::slice::from_ref(&object));
         secrets.redact_object(&mut object);
-        let cleaned = [("SHORT", REDACTED), ("EMPTY", ""), ("LONG", REDACTED), ("NAME", REDACTED)];
+        let cleaned =
+            [("PIN", REDACTED), ("EMPTY", ""), ("LONG", REDACTED), ("COLOR", "dark-green")];
         assert_eq!(object, workload("web", &cleaned, &["--token=<redacted>", "-v"]));
+    }
+
+    #[test]
+    fn removes_what_may_hold_an_unknown_value() {
+        let quoting = |mut object: Object| {
+            let Object::Workload(workload) = &mut object else { unreachable!() };
+            let message = "failed\n  | hunter2".into();
+            let failure = wire::TaskFailure { last_logs: "hunter2".into(), ..Default::default() };
+            workload.status = Some(wire::WorkloadStatus {
+                conditions: vec![wire::Condition { message, ..Default::default() }],
+                runs: vec![wire::JobRun { failure: Some(failure), ..Default::default() }],
+                ..Default::default()
+            });
+            object
+        };
+        let mut object = quoting(workload("web", &[("A", "hunter")], &["hunter2"]));
+
+        Redactor::default().redact_object(&mut object);
+        let shown = format!("{object:?}");
+        assert!(!shown.contains("hunter") && shown.contains("failed"), "{shown}");
     }
 
     #[test]
@@ -269,7 +300,7 @@ mod tests {
         let mut object = workload("web", &[("TOKEN", "hunter2")], &["--token=hunter2"]);
         let template = object.spec_mut().unwrap().template.as_mut().unwrap();
         template.init_containers = std::mem::take(&mut template.containers);
-        Redactor::from_objects([object.clone()].iter()).redact_object(&mut object);
+        redactor(std::slice::from_ref(&object)).redact_object(&mut object);
         assert!(!format!("{object:?}").contains("hunter2"));
     }
 
@@ -297,7 +328,7 @@ mod tests {
             pre_stop: Some(wire::Hook { action: Some(Action::Exec(exec())) }),
         });
 
-        Redactor::from_objects([object.clone()].iter()).redact_object(&mut object);
+        redactor(std::slice::from_ref(&object)).redact_object(&mut object);
         let shown = format!("{object:?}");
         assert!(!shown.contains("hunter2") && !shown.contains("not-in-env"), "{shown}");
         assert!(shown.contains("Authorization"), "{shown}");
@@ -305,8 +336,7 @@ mod tests {
 
     #[test]
     fn redacts_object_messages() {
-        let secrets =
-            Redactor::from_objects([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
+        let secrets = redactor(&[workload("web", &[("TOKEN", "hunter2")], &[])]);
         let text = || "it said hunter2".to_owned();
         let conditions = vec![wire::Condition { message: text(), ..Default::default() }];
         let failure = Some(wire::TaskFailure { last_logs: text(), ..Default::default() });

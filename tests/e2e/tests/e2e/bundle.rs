@@ -20,6 +20,18 @@ const SECRET: &str = "e2e-password-9f3b";
 /// Script that leaks the secret in both its log and its command line.
 const LEAK_SECRET_SCRIPT: &str =
     "while true; do echo token is $TOKEN; echo e2e-password-9f3b >&2; sleep 0.2; done";
+/// A project with one password in its command, and one in a Secret that its task prints in two
+/// forms.
+const PROJECT: &str = r#"
+name: leak
+services:
+  web:
+    image: busybox:1
+    pull_policy: never
+    stop_signal: SIGKILL
+    environment: { DB_PASSWORD: made-up-one, COLOR: dark-green }
+    command: sh -c 'env; echo "me:$$DB_PASSWORD" | busybox base64; echo done; sleep 999' ${UNSET:-made-up-two}
+"#;
 
 #[test]
 fn bundle_of_degraded_cluster_is_complete_and_redacted() -> Result<()> {
@@ -59,6 +71,10 @@ fn start_workloads(cluster: &Cluster) -> Result<()> {
     cluster.apply(
         &shell("fails", 1, "echo here; exit 3").replace("backoff:", "mode: never, backoff:"),
     )?;
+
+    cluster.apply(PROJECT)?;
+    cluster.wait_running("web-0.leak")?;
+    cluster.wait_for_output(&["logs", "web-0.leak"], "done")?;
 
     let source = cluster.wait_running("tells-0")?.node;
     let target = cluster.other_node(&source)?;
@@ -105,7 +121,9 @@ fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
 fn check_redacted(files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
     for (name, content) in files {
         let text = String::from_utf8_lossy(content);
-        let line = text.lines().find(|line| line.contains(SECRET));
+        // The last one is `made-up` in Base64.
+        let secrets = [SECRET, "made-up", "bWFkZS11c"];
+        let line = text.lines().find(|line| secrets.iter().any(|secret| line.contains(secret)));
         ensure!(line.is_none(), "{name}: {line:?}");
     }
     Ok(())
@@ -120,7 +138,7 @@ fn check_complete(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
     let json = |name: &str| -> Result<Value> { Ok(serde_json::from_str(&text(name)?)?) };
 
     for (list, count) in
-        [("workloads", 2), ("tasks", 2), ("nodes", 3), ("migrations", 1), ("images", 1)]
+        [("workloads", 3), ("tasks", 3), ("nodes", 3), ("migrations", 1), ("images", 1)]
     {
         let items = json(&format!("{list}.json"))?["items"].as_array().map_or(0, Vec::len);
         ensure!(items == count, "{items} {list}");
@@ -153,6 +171,14 @@ fn check_complete(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
         log.contains("stdout token is <redacted>") && log.contains("stderr <redacted>"),
         "{log:?}"
     );
+    let log = text("logs/web-0.leak.log")?;
+    ensure!(
+        ["DB_PASSWORD=<redacted>", "bWU6<redacted>", "COLOR=dark-green"]
+            .iter()
+            .all(|part| log.contains(part)),
+        "{log:?}"
+    );
+    ensure!(text("workloads.json")?.contains("dark-green"), "a plain setting is redacted");
     ensure!(text("logs/fails-0.log")?.contains("here"), "{:?}", text("logs/fails-0.log")?);
 
     for daemon in ["scheduler-1", "scheduler-2", "scheduler-3", "node-1", "node-2", "node-3"] {

@@ -11,6 +11,7 @@ use dray_proto::v1::{LogLine, LogsRequest, Stream, Task};
 use tonic::Code;
 
 use super::{BundleCollector, file_name, is_unresponsive};
+use crate::cmd::debug::redact::Redactor;
 use crate::cmd::debug::tail::LogTail;
 use crate::output::text::rfc3339;
 use crate::stream::logs::read;
@@ -116,7 +117,7 @@ async fn collect_one(
 
     let mut tail = LogTail::new(MAX_LOG_BYTES);
     // Redact before truncating, so that no fragment of a value survives.
-    let mut keep = |line: LogLine| tail.push(bundle.secrets.redact(&format_line(&line)));
+    let mut keep = |line: LogLine| tail.push(format_line(&line, &bundle.secrets));
     let reading = read(client, request, &mut keep);
 
     let result = match client.wait_limit() {
@@ -153,10 +154,11 @@ async fn collect_one(
 }
 
 /// Formats a log line as `TIME STREAM TEXT`.
-fn format_line(line: &LogLine) -> Vec<u8> {
+fn format_line(line: &LogLine, secrets: &Redactor) -> Vec<u8> {
     let stream = match line.stream() {
         Stream::Stderr => "stderr",
         Stream::Stdout | Stream::Unspecified => "stdout",
     };
-    [format!("{} {stream} ", rfc3339(line.at.ms())).as_bytes(), &line.text].concat()
+    [format!("{} {stream} ", rfc3339(line.at.ms())).as_bytes(), &secrets.redact(&line.text)]
+        .concat()
 }
