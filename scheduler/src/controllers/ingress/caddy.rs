@@ -12,6 +12,7 @@ use dray_proto::v1::exec_request::Message as Input;
 use dray_proto::v1::exec_response::Message as Output;
 use dray_proto::v1::{ExecRequest, ExecStart, LogsRequest};
 use dray_scheduler_core::State;
+use serde::Deserialize;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
@@ -28,6 +29,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_LINES: u64 = 500;
 /// How much of a node's response is read. It allows 2 KiB for each of [`LOG_LINES`] lines.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// The exit code with which Caddy refuses a configuration. A panic gives 2.
+const REFUSED: i32 = 1;
 
 /// Whether Caddy can load a Caddyfile.
 #[derive(Debug, PartialEq, Eq)]
@@ -76,16 +80,17 @@ impl Caddy {
         let run = async {
             let mut outputs = self.agent.clone().exec(requests).await?.into_inner();
             let mut stderr = Vec::new();
-            while stderr.len() < RESPONSE_BYTES_MAX {
+            let mut exit_code = None;
+            while exit_code.is_none() && stderr.len() < RESPONSE_BYTES_MAX {
                 match outputs.message().await?.context("the command has no exit code")?.message {
                     Some(Output::ExitCode(0)) => return Ok(Verdict::Accepted),
-                    Some(Output::ExitCode(_)) => break,
+                    Some(Output::ExitCode(code)) => exit_code = Some(code),
                     Some(Output::Stderr(bytes)) => stderr.extend(bytes),
                     Some(Output::Stdout(_)) | None => {}
                 }
             }
 
-            Ok(parse_failure(&String::from_utf8_lossy(&stderr)))
+            Ok(parse_failure(exit_code, &String::from_utf8_lossy(&stderr)))
         };
 
         timeout(CALL_TIMEOUT, run).await?
@@ -136,17 +141,37 @@ impl Caddy {
     }
 }
 
-/// Finds Caddy's reason in the error output of a failed validation. Without one, the command itself
-/// has failed.
-fn parse_failure(stderr: &str) -> Verdict {
-    if let Some(error) = stderr.lines().rev().find_map(|line| line.strip_prefix("Error: ")) {
-        return Verdict::Refused(explain(error));
+/// Interprets a failed validation. The exit code decides whether Caddy has refused the Caddyfile,
+/// so that the verdict doesn't depend on how a release formats its errors.
+fn parse_failure(exit_code: Option<i32>, stderr: &str) -> Verdict {
+    if exit_code == Some(REFUSED) {
+        let error = stderr.lines().rev().find_map(error_in);
+        let error = error.as_deref().or_else(|| stderr.lines().last());
+        return Verdict::Refused(explain(error.unwrap_or("Caddy has refused it without a reason")));
     }
 
     // The last lines of a panic are only its stack trace.
     let panic = stderr.lines().find(|line| line.starts_with("panic: "));
     let line = panic.or_else(|| stderr.lines().last()).unwrap_or("no output");
     Verdict::Crashed(format!("`caddy validate` crashed: {}", explain(line)))
+}
+
+/// Returns the command's own error, if a line of its output has that. Caddy prints it as text
+/// before 2.11.5, and logs it since.
+fn error_in(line: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Entry {
+        level: String,
+        /// Only modules have one.
+        logger: Option<String>,
+        msg: String,
+    }
+
+    if let Some(error) = line.strip_prefix("Error: ") {
+        return Some(error.into());
+    }
+    let entry: Entry = serde_json::from_str(line).ok()?;
+    (entry.level == "error" && entry.logger.is_none()).then_some(entry.msg)
 }
 
 /// Drops the parts of Caddy's error that are about the generated file.
@@ -163,10 +188,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn refusal_is_recognized_in_any_format() {
+        let logged = r#"{"level":"info","ts":1.5,"msg":"using config from stdin"}
+{"level":"error","ts":1.5,"msg":"adapting config using caddyfile: bogus, at -:3"}
+{"level":"error","ts":1.5,"logger":"tls","msg":"stopped"}"#;
+
+        for stderr in ["info\nError: bogus\n", logged, "info\nbogus\n"] {
+            assert_eq!(
+                parse_failure(Some(1), stderr),
+                Verdict::Refused("bogus".into()),
+                "{stderr}"
+            );
+        }
+    }
+
+    #[test]
     fn failure_without_an_error_is_a_crash() {
-        assert_eq!(parse_failure("info\nError: bogus\n"), Verdict::Refused("bogus".into()));
         assert_eq!(
-            parse_failure("panic: nil map\n\nmain.main()\n"),
+            parse_failure(Some(2), "panic: nil map\n\nmain.main()\n"),
             Verdict::Crashed("`caddy validate` crashed: panic: nil map".into())
         );
     }
