@@ -21,6 +21,23 @@ use crate::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, Volumes};
 const HOST: &str = "dray";
 /// The exit code of `setpriv` and `choom` if they can't find the program.
 const NOT_FOUND: i32 = 127;
+/// restic's exit code for a repository that doesn't exist, since version 0.17.
+const NO_REPOSITORY: i32 = 10;
+/// How each backend says that a repository's `config` or its bucket doesn't exist.
+const MISSING: [&str; 7] = [
+    // A directory.
+    "no such file",
+    // A REST server, and S3.
+    "does not exist",
+    // Azure, before and since restic 0.15.
+    "StatusCode=404",
+    "NotFound",
+    // B2.
+    "b2_download_file_by_name: 404",
+    "bucket not found",
+    // Swift.
+    "Object Not Found",
+];
 /// How much of restic's output is read. Leaves 32 bytes for each of [`JSON_VALUES_MAX`] values.
 const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 /// How much of restic's error output is read: far more than any message that a person would read.
@@ -51,6 +68,7 @@ pub struct Repository {
 pub struct Restic {
     child: Child,
     errors: JoinHandle<String>,
+    location: String,
 }
 
 /// A backup that is being written. Nothing is stored without [`Upload::commit`].
@@ -87,17 +105,18 @@ impl Repository {
     /// A missing repository is an error without `may_create`: it may be on a disk that isn't
     /// mounted.
     pub async fn open(&self, may_create: bool) -> Result<()> {
-        match self.run(&["unlock"]).await {
-            Ok(_) => Ok(()),
+        let error = match self.run(&["unlock"]).await {
+            Ok(_) => return Ok(()),
             Err(BackupError::Failed(why)) => match missing_because(&why) {
-                Some(_) if may_create => self.run(&["init"]).await.map(drop),
-                Some(cause) => Err(BackupError::NoRepository {
-                    name: self.location.clone(),
-                    cause: cause.into(),
-                }),
-                None => Err(BackupError::Failed(why)),
+                Some(cause) => no_repository(&self.location, cause),
+                None => BackupError::Failed(why),
             },
-            Err(error) => Err(error),
+            Err(error) => error,
+        };
+
+        match error {
+            BackupError::NoRepository { .. } if may_create => self.run(&["init"]).await.map(drop),
+            error => Err(error),
         }
     }
 
@@ -204,7 +223,7 @@ impl Repository {
             let output = read_up_to(stderr, ERROR_BYTES_MAX).await;
             environment::redact(String::from_utf8_lossy(&output).trim(), &secret)
         });
-        Ok(Restic { child, errors })
+        Ok(Restic { child, errors, location: self.location.clone() })
     }
 }
 
@@ -242,6 +261,10 @@ impl Restic {
             Some(NOT_FOUND) => Err(BackupError::Usage(
                 "restic not found; run `apt install restic` on the schedulers' machines".into(),
             )),
+            Some(NO_REPOSITORY) => {
+                let errors = self.errors.await.unwrap_or_default();
+                Err(no_repository(&self.location, without_question(&errors)))
+            }
             _ => {
                 let errors = self.errors.await.ok().filter(|errors| !errors.is_empty());
                 Err(BackupError::Failed(format!(
@@ -286,13 +309,24 @@ fn file_name(task: &str) -> String {
 /// restic asks the same question about a server that is merely failing, and `init` would then
 /// overwrite the repository's key.
 ///
-/// Only the text can tell: before version 0.17, restic exits with 1 after any fatal error. The
-/// tests run restic against a directory, a REST server and S3.
+/// Only the text can tell before version 0.17, which exits with 1 after any fatal error. Later
+/// versions still do so if the bucket is missing. The tests run restic against a directory, a REST
+/// server, S3 and Swift.
 fn missing_because(errors: &str) -> Option<&str> {
-    let (cause, _) = errors.split_once("Is there a repository")?;
+    let cause = without_question(errors);
+    let (_, reason) = cause.rsplit_once("unable to open ")?;
+    // S3 uses the same words for an access key that it doesn't know.
     let is_certain =
-        ["does not exist", "no such file", "NotFound"].iter().any(|text| cause.contains(text));
-    is_certain.then(|| cause.trim())
+        MISSING.iter().any(|text| reason.contains(text)) && !reason.contains("Access Key");
+    is_certain.then_some(cause)
+}
+
+fn without_question(errors: &str) -> &str {
+    errors.split("Is there a repository").next().unwrap_or_default().trim()
+}
+
+fn no_repository(location: &str, cause: &str) -> BackupError {
+    BackupError::NoRepository { name: location.into(), cause: cause.into() }
 }
 
 /// Reads a pipe, and closes it. A restic that writes more gets `SIGPIPE`.
@@ -356,37 +390,50 @@ mod tests {
 
     #[tokio::test]
     async fn only_not_found_from_a_server_is_a_missing_repository() {
-        let secret = BTreeMap::from(
-            ["RESTIC_PASSWORD", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_DEFAULT_REGION"]
-                .map(|key| (key.to_owned(), b"hunter2".to_vec())),
-        );
+        let keys = "RESTIC_PASSWORD AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_DEFAULT_REGION \
+                    OS_USERNAME OS_PASSWORD";
+        let mut secret: BTreeMap<String, Vec<u8>> =
+            keys.split(' ').map(|key| (key.into(), "hunter2".into())).collect();
 
         for (status, is_missing) in [("404 Not Found", true), ("403 Forbidden", false)] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let server = tokio::spawn(answer_all(listener, status));
 
-            for backend in ["rest", "s3"] {
-                let location = format!("{backend}:http://{address}/bucket");
+            secret.insert("OS_AUTH_URL".into(), format!("http://{address}/swift/v1.0").into());
+
+            let url = format!("http://{address}/bucket");
+            for location in [format!("rest:{url}"), format!("s3:{url}"), "swift:bucket:/a".into()] {
                 let repository =
                     Repository::confined(&location, "backup", secret.clone(), &[]).unwrap();
                 let error = repository.open(false).await.unwrap_err();
                 let found_missing = matches!(error, BackupError::NoRepository { .. });
-                assert_eq!(found_missing, is_missing, "{backend}, {status}: {error}");
+                assert_eq!(found_missing, is_missing, "{location}, {status}: {error}");
             }
             server.abort();
         }
     }
 
-    /// Answers every HTTP request with `status`. The requests must have no body.
+    /// Answers every HTTP request with `status`, except that Swift's login succeeds and its
+    /// container exists. The requests must have no body.
     async fn answer_all(listener: TcpListener, status: &str) {
-        let response =
-            format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+        let address = listener.local_addr().unwrap();
+        let swift = format!(
+            "200 OK\r\nX-Storage-Url: http://{address}/swift\r\nX-Auth-Token: t\r\n\
+             X-Container-Bytes-Used: 0\r\nX-Container-Object-Count: 0"
+        );
+
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await.unwrap());
             }
+
+            let request = String::from_utf8(request).unwrap();
+            let is_swift_setup = request.contains(" /swift/") && !request.contains("/config ");
+            let status = if is_swift_setup { &swift } else { status };
+            let response =
+                format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
             stream.write_all(response.as_bytes()).await.unwrap();
         }
     }
@@ -396,6 +443,10 @@ mod tests {
         for (cause, is_missing) in [
             ("stat /x/config: no such file or directory", true),
             ("Stat: The specified key does not exist.", true),
+            ("blob.GetProperties: storage: service returned error: StatusCode=404", true),
+            ("Stat: b2_download_file_by_name: 404: ", true),
+            ("Stat: b2_download_file_by_name: 403: ", false),
+            ("Stat: The AWS Access Key Id you provided does not exist in our records.", false),
             ("Stat: 503 Service Unavailable", false),
             ("Stat: Access Denied.", false),
             ("dial tcp: lookup s3: no such host", false),
@@ -405,5 +456,16 @@ mod tests {
             );
             assert_eq!(missing_because(&errors).is_some(), is_missing, "{cause}");
         }
+    }
+
+    #[test]
+    fn missing_bucket_is_a_missing_repository() {
+        for errors in [
+            "Fatal: unable to open repository at b2:a:b: Bucket: a: bucket not found",
+            "Fatal: unable to open config file: Stat: The specified bucket does not exist\ns3:a/b",
+        ] {
+            assert_eq!(missing_because(errors), Some(errors));
+        }
+        assert_eq!(missing_because("Fatal: Load(<lock/1a>): <lock/1a> does not exist"), None);
     }
 }
