@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use dray_model::image::DOCKER_HUB;
+use dray_model::image::{DOCKER_HUB, registry_name};
 use serde_json::Value;
 
 /// The key under which Docker stores the credentials for Docker Hub.
@@ -40,8 +40,9 @@ fn find(
     host: &str,
     run_helper: impl Fn(&str, &str) -> Result<Value>,
 ) -> Result<(String, String)> {
-    let key = if host == DOCKER_HUB { DOCKER_HUB_KEY } else { host };
-    let helper = config["credHelpers"][key].as_str().or(config["credsStore"].as_str());
+    let key = key_in(&config["auths"], host);
+    let own_helper = &config["credHelpers"][key_in(&config["credHelpers"], host)];
+    let helper = own_helper.as_str().or(config["credsStore"].as_str());
     if let Some(helper) = helper.filter(|name| !name.is_empty()) {
         let response = run_helper(helper, key)?;
         let username = response_field(&response, "Username")?;
@@ -63,6 +64,21 @@ fn find(
     );
 
     Ok((username.into(), password.into()))
+}
+
+/// Returns the key under which a section of `config.json` has `host`, or else its usual key. Other
+/// tools and older versions of Docker write URLs, such as `https://ghcr.io/v2/`.
+fn key_in<'k>(section: &'k Value, host: &'k str) -> &'k str {
+    let usual = if host == DOCKER_HUB { DOCKER_HUB_KEY } else { host };
+    let Some(entries) = section.as_object().filter(|entries| !entries.contains_key(usual)) else {
+        return usual;
+    };
+
+    let names_host = |key: &&String| {
+        let address = key.split_once("://").map_or(key.as_str(), |(_, address)| address);
+        registry_name(address.split('/').next().unwrap_or_default()) == host
+    };
+    entries.keys().find(names_host).map_or(usual, String::as_str)
 }
 
 fn response_field<'r>(response: &'r Value, name: &str) -> Result<&'r str> {
@@ -112,5 +128,23 @@ mod tests {
         config["credsStore"] = "pass".into();
 
         assert_eq!(login(&config, "docker.io").unwrap(), format!("pass {DOCKER_HUB_KEY}"));
+    }
+
+    #[test]
+    fn keys_may_be_urls() {
+        for (key, host, is_found) in [
+            ("https://ghcr.io", "ghcr.io", true),
+            ("http://host:5000/v2/", "host:5000", true),
+            ("docker.io", "docker.io", true),
+            ("https://ghcr.io.example", "ghcr.io", false),
+            ("https://host:5000", "host", false),
+        ] {
+            let ask = |helper: &str, key: &str| Ok(json!({"Username": helper, "Secret": key}));
+            let mut config = json!({"auths": {key: {"auth": "YW5uOmE6Yg=="}}});
+            assert_eq!(find(&config, host, ask).is_ok(), is_found, "{key}");
+
+            config["credsStore"] = "pass".into();
+            assert_eq!(find(&config, host, ask).unwrap().1 == key, is_found, "{key}");
+        }
     }
 }
