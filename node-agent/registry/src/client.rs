@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use reqwest::{Method, Proxy, RequestBuilder, Response, StatusCode, Url};
 
+use crate::cache::DocumentCache;
 use crate::error::RegistryError;
 use crate::http::{RESPONSE_TIMEOUT, body, check_status, with_timeout};
 use crate::login::{AuthChallenge, Login, RequestAuth};
@@ -54,6 +55,7 @@ pub struct RegistryClient {
 pub struct Repository {
     pub(crate) registry: RegistryClient,
     name: String,
+    pub(crate) cache: DocumentCache,
 }
 
 impl RegistryClient {
@@ -78,6 +80,7 @@ impl RegistryClient {
         Repository {
             registry: RegistryClient { scope: format!("repository:{name}:pull"), ..self },
             name: name.into(),
+            cache: DocumentCache::default(),
         }
     }
 
@@ -86,6 +89,7 @@ impl RegistryClient {
         Repository {
             registry: RegistryClient { scope: format!("repository:{name}:pull,push"), ..self },
             name: name.into(),
+            cache: DocumentCache::default(),
         }
     }
 
@@ -157,32 +161,54 @@ impl RegistryClient {
         url: &Url,
         complete: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, RegistryError> {
-        let request = || complete(self.http.inner.request(method.clone(), url.clone()));
-        let response = self.send_once(url, request()).await?;
-        // Never send credentials to a host that the registry redirected to.
-        let needs_auth = response.status() == StatusCode::UNAUTHORIZED
-            && self.is_registry_origin(response.url());
+        let request = |url: &Url| complete(self.http.inner.request(method.clone(), url.clone()));
+        let is_challenge = |response: &Response| response.status() == StatusCode::UNAUTHORIZED;
 
-        if !needs_auth {
-            return check_status(response).await;
+        let mut response = self.send_once(request(url), self.auth_for(url)).await?;
+        if is_challenge(&response)
+            && self.is_registry_origin(response.url())
+            && let Some(challenge) = AuthChallenge::from_response(&response, &self.scope)
+        {
+            let auth = challenge.authenticate(&self.http, self.settings.login.as_ref()).await?;
+            *self.auth.lock().unwrap_or_else(PoisonError::into_inner) = auth;
+            response = self.send_once(request(url), self.auth_for(url)).await?;
         }
-        let Some(challenge) = AuthChallenge::from_response(&response, &self.scope) else {
-            return check_status(response).await;
-        };
-        let auth = challenge.authenticate(&self.http, self.settings.login.as_ref()).await?;
-        *self.auth.lock().unwrap_or_else(PoisonError::into_inner) = auth;
 
-        check_status(self.send_once(url, request()).await?).await
+        if is_challenge(&response) && !self.is_registry_origin(response.url()) {
+            return self.resend_anonymously(request(response.url()), response).await;
+        }
+        check_status(response).await
     }
 
-    /// Sends a request and follows its redirects. Only requests to the registry itself carry the
-    /// current credentials. The caller checks the response's status.
+    /// Answers the challenge of a host that the registry has redirected to, as a vanity domain
+    /// does. That host never gets the registry's credentials.
+    async fn resend_anonymously(
+        &self,
+        request: RequestBuilder,
+        challenging: Response,
+    ) -> Result<Response, RegistryError> {
+        let host = challenging.url().authority().to_owned();
+        // The repository may have another name there, so only the challenge knows the scope.
+        let resend = async {
+            let Some(challenge) = AuthChallenge::from_response(&challenging, "") else {
+                return check_status(challenging).await;
+            };
+            let auth = challenge.authenticate(&self.http, None).await?;
+            check_status(self.send_once(request, auth).await?).await
+        };
+
+        resend.await.map_err(|error| match error {
+            RegistryError::Denied(reply) => RegistryError::DeniedElsewhere { host, reply },
+            error => error,
+        })
+    }
+
+    /// Sends a request and follows its redirects. The caller checks the response's status.
     async fn send_once(
         &self,
-        url: &Url,
         request: RequestBuilder,
+        auth: RequestAuth,
     ) -> Result<Response, RegistryError> {
-        let auth = if self.is_registry_origin(url) { self.auth() } else { RequestAuth::Anonymous };
         let request = auth.add_to(request).build()?;
         let timeout = request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT);
         let response = with_timeout(timeout, self.http.follow(request)).await?;
@@ -203,12 +229,28 @@ impl RegistryClient {
         url.origin() == self.base.origin()
     }
 
+    /// Only requests to the registry itself carry its credentials.
+    fn auth_for(&self, url: &Url) -> RequestAuth {
+        if self.is_registry_origin(url) { self.auth() } else { RequestAuth::Anonymous }
+    }
+
     fn auth(&self) -> RequestAuth {
         self.auth.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 impl Repository {
+    /// Makes this client reuse the documents that earlier ones have fetched.
+    #[must_use]
+    pub fn with_cache(self, cache: &DocumentCache) -> Repository {
+        Repository { cache: cache.clone(), ..self }
+    }
+
+    /// The repository's name with its registry's host.
+    pub(crate) fn full_name(&self) -> String {
+        format!("{}/{}", self.host(), self.name)
+    }
+
     /// The registry's host.
     pub fn host(&self) -> &str {
         self.registry.host()

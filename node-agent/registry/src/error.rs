@@ -32,6 +32,12 @@ pub enum RegistryError {
     /// Credentials are missing, wrong or insufficient (HTTP 401 or 403).
     #[error("access denied: the registry returned {0}")]
     Denied(String),
+    /// The registry has redirected to another one, which requires credentials.
+    #[error(
+        "access denied: the registry redirects to {host}, which returned {reply}; credentials don't \
+         follow a redirect, so use the image's name at {host}, and log in there"
+    )]
+    DeniedElsewhere { host: String, reply: String },
     /// The repository, manifest or blob doesn't exist (HTTP 404).
     #[error("not found: the registry returned {0}")]
     NotFound(String),

@@ -8,6 +8,7 @@
 //! The `oci-client` crate isn't used because its errors omit response headers, so `Retry-After`
 //! couldn't be honored.
 
+mod cache;
 mod client;
 mod error;
 mod http;
@@ -18,8 +19,11 @@ mod redirect;
 mod retry;
 mod search;
 mod signature;
+#[cfg(test)]
+mod tests;
 mod tls;
 
+pub use cache::DocumentCache;
 pub use client::{RegistryClient, RegistrySettings, Repository, RetryNotifier};
 pub use error::RegistryError;
 pub use login::Login;

@@ -44,8 +44,12 @@ impl Repository {
     /// for an invalid, oversized or schema 1 manifest. Transient failures are retried first.
     pub async fn manifest(&self, tag_or_digest: &str) -> Result<FetchedManifest, RegistryError> {
         let path = format!("manifests/{tag_or_digest}");
-        let bytes =
-            self.fetch_verified(&path, MANIFEST_TYPES, tag_or_digest.parse().ok().as_ref()).await?;
+        let expected = tag_or_digest.parse().ok();
+        let bytes = match self.unchanged_manifest(&path, expected.as_ref()).await {
+            Some(bytes) => bytes,
+            None => self.fetch_verified(&path, MANIFEST_TYPES, expected.as_ref()).await?,
+        };
+
         Ok(FetchedManifest {
             digest: Digest::of(&bytes),
             manifest: serde_json::from_slice(&bytes)?,
@@ -59,6 +63,9 @@ impl Repository {
     /// `NotFound` for an unknown blob, `Mismatch` for the wrong content, and `Malformed` if it
     /// exceeds `MAX_DOCUMENT_BYTES`. Transient failures are retried first.
     pub async fn document(&self, digest: &Digest) -> Result<Vec<u8>, RegistryError> {
+        if let Some(bytes) = self.cache.get(&self.full_name(), digest) {
+            return Ok(bytes);
+        }
         self.fetch_verified(&format!("blobs/{digest}"), "*/*", Some(digest)).await
     }
 
@@ -71,6 +78,20 @@ impl Repository {
         futures::stream::try_unfold(download, Download::next)
     }
 
+    /// Returns a manifest from the cache, if the registry confirms to this client that `path` has
+    /// it. A failure is left to the `GET`, whose response explains it.
+    async fn unchanged_manifest(&self, path: &str, expected: Option<&Digest>) -> Option<Vec<u8>> {
+        if !self.cache.has_any_of(&self.full_name()) {
+            return None;
+        }
+
+        let url = self.url(path).ok()?;
+        let accept = |request: RequestBuilder| request.header(ACCEPT, MANIFEST_TYPES);
+        let response = self.registry.send(Method::HEAD, &url, accept).await.ok()?;
+        let digest = expected.cloned().or_else(|| stated_digest(&response))?;
+        self.cache.get(&self.full_name(), &digest)
+    }
+
     async fn fetch_verified(
         &self,
         path: &str,
@@ -78,7 +99,10 @@ impl Repository {
         expected: Option<&Digest>,
     ) -> Result<Vec<u8>, RegistryError> {
         let url = self.url(path)?;
-        self.registry.with_retries(|| self.try_fetch_verified(&url, accept, expected)).await
+        let bytes =
+            self.registry.with_retries(|| self.try_fetch_verified(&url, accept, expected)).await?;
+        self.cache.insert(&self.full_name(), &bytes);
+        Ok(bytes)
     }
 
     /// Makes one attempt to fetch a document. Verifies it against the `expected` digest or, without
@@ -99,7 +123,7 @@ impl Repository {
             return Err(RegistryError::Malformed(why.into()));
         }
 
-        let stated = header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
+        let stated = stated_digest(&response);
         let bytes = body(response).await?;
         let actual = Digest::of(&bytes);
         match expected.cloned().or(stated) {
@@ -109,6 +133,10 @@ impl Repository {
             Some(_) | None => Ok(bytes),
         }
     }
+}
+
+fn stated_digest(response: &Response) -> Option<Digest> {
+    header(response, "docker-content-digest")?.parse().ok()
 }
 
 impl Download<'_> {

@@ -26,6 +26,7 @@ pub(crate) fn delay(error: &RegistryError, earlier: u32) -> Option<Duration> {
         | RegistryError::Untrusted(_)
         | RegistryError::NotTls
         | RegistryError::Denied(_)
+        | RegistryError::DeniedElsewhere { .. }
         | RegistryError::NotFound(_)
         | RegistryError::Refused(_)
         | RegistryError::Malformed(_)

@@ -46,6 +46,7 @@ pub(crate) struct Images {
     /// Wakes [`run_reconciler`] to collect garbage after a pull, because an aborted pull may leave
     /// orphaned layers.
     pull_ended: Arc<Notify>,
+    pulled_documents: dray_registry::DocumentCache,
 }
 
 /// State shared by all callers that wait for the same container image to be fetched.
@@ -82,6 +83,7 @@ impl Images {
             pending_imports: PendingImports::new(),
             fetches: Arc::default(),
             pull_ended: Arc::default(),
+            pulled_documents: Default::default(),
         }
     }
 
