@@ -20,11 +20,16 @@ pub(crate) fn decompress<'r>(
     let whole = Cursor::new(start.clone()).chain(reader);
     Ok(if start.starts_with(&GZIP_MAGIC) {
         (MediaType::ImageLayerGzip, Box::new(MultiGzDecoder::new(whole)))
-    } else if start.starts_with(&ZSTD_MAGIC) {
+    } else if start.starts_with(&ZSTD_MAGIC) || is_skippable_frame(&start) {
         (MediaType::ImageLayerZstd, Box::new(zstd::Decoder::new(whole)?))
     } else {
         (MediaType::ImageLayer, Box::new(whole))
     })
+}
+
+/// A Zstandard stream may start with a frame of metadata (RFC 8878, 3.1.2).
+fn is_skippable_frame(start: &[u8]) -> bool {
+    matches!(start, [0x50..=0x5f, 0x2a, 0x4d, 0x18])
 }
 
 #[cfg(test)]
@@ -54,6 +59,9 @@ mod tests {
         );
 
         assert_eq!(plain(&zstd), (MediaType::ImageLayerZstd, text.to_vec()));
+
+        let with_metadata = [&b"\x5e\x2a\x4d\x18\x02\0\0\0hi"[..], &zstd].concat();
+        assert_eq!(plain(&with_metadata), (MediaType::ImageLayerZstd, text.to_vec()));
     }
 
     #[test]

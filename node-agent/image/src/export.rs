@@ -56,8 +56,7 @@ impl ImageStore {
             append(&mut archive, name, text.len() as u64, text.as_bytes())?;
         }
 
-        // The converted manifest was written above, in place of the stored one.
-        for blob in image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()) {
+        for blob in image.config_and_layers() {
             let content = File::open(self.blob_path(&blob.digest))?;
             append(&mut archive, &path_in_archive(blob), blob.size, content)?;
         }

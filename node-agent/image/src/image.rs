@@ -1,14 +1,18 @@
 //! Loads and validates a container image's manifest and config.
 
+mod select;
+
 use std::{fs, io};
 
 use oci_spec::image::{Descriptor, ImageConfiguration, ImageManifest};
 use serde::de::DeserializeOwned;
 
+pub use self::select::SelectedManifest;
+pub(crate) use self::select::select;
 use crate::config::{ConfigError, ImageConfig};
 use crate::digest::{Blob, Digest, DigestError};
 use crate::healthcheck::Healthcheck;
-use crate::manifest::{ManifestOrIndex, Platform, PlatformError};
+use crate::manifest::{Platform, PlatformError};
 use crate::store::ImageStore;
 
 /// overlayfs's `OVL_MAX_STACK`. Each layer takes a loop device.
@@ -28,6 +32,8 @@ pub struct Image {
     /// If `manifest` is a multi-platform OCI index, the manifest selected from it for this node's
     /// platform.
     pub platform_manifest: Option<Blob>,
+    /// The indexes below `manifest` that are needed to find `platform_manifest`.
+    pub nested_indexes: Vec<Blob>,
     /// The CPU architecture, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
     pub config_blob: Blob,
@@ -93,6 +99,8 @@ pub enum ImageError {
     LayerCount { digest: Digest, layers: usize, diff_ids: usize },
     #[error("image {digest} has more than {LAYERS_MAX} layers, which overlayfs can't stack")]
     TooManyLayers { digest: Digest },
+    #[error("index {digest} has too many nested indexes; use the digest of one platform's image")]
+    TooManyIndexes { digest: Digest },
 }
 
 impl ImageStore {
@@ -113,14 +121,8 @@ impl Image {
         mut read_blob: impl FnMut(&Digest) -> io::Result<Vec<u8>>,
     ) -> Result<Self, ImageError> {
         // `digest` names either the manifest itself or a multi-platform index that points to it.
-        let top_level_bytes = read_document("manifest", digest, &mut read_blob)?;
-        let platform_manifest = parse::<ManifestOrIndex>("manifest", digest, &top_level_bytes)?
-            .select_platform(&Platform::host())?;
-        let manifest_bytes = match &platform_manifest {
-            Some(selected) => read_document("manifest", &selected.digest, &mut read_blob)?,
-            None => top_level_bytes,
-        };
-        let manifest: ImageManifest = parse("manifest", digest, &manifest_bytes)?;
+        let selected = select(digest, &Platform::host(), &mut read_blob)?;
+        let manifest: ImageManifest = parse("manifest", digest, &selected.bytes)?;
 
         let config_blob = parse_descriptor("manifest", digest, manifest.config())?;
         let config_bytes = read_document("configuration", &config_blob.digest, &mut read_blob)?;
@@ -135,7 +137,8 @@ impl Image {
         let architecture = oci_config.architecture().to_string();
         Ok(Self {
             manifest: digest.clone(),
-            platform_manifest,
+            platform_manifest: selected.entry.map(|entry| entry.blob()),
+            nested_indexes: selected.nested_indexes,
             architecture,
             config_blob,
             config,
@@ -151,10 +154,12 @@ impl Image {
 
     /// Returns all of the container image's blobs except the top-level manifest or index.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
-        self.platform_manifest
-            .iter()
-            .chain([&self.config_blob])
-            .chain(self.layers.iter().map(|layer| &layer.blob))
+        self.nested_indexes.iter().chain(&self.platform_manifest).chain(self.config_and_layers())
+    }
+
+    /// Returns the blobs that the platform's manifest refers to.
+    pub fn config_and_layers(&self) -> impl Iterator<Item = &Blob> {
+        [&self.config_blob].into_iter().chain(self.layers.iter().map(|layer| &layer.blob))
     }
 
     /// Total size of [`blobs`](Self::blobs), in bytes.

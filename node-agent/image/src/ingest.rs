@@ -18,7 +18,8 @@ use tempfile::NamedTempFile;
 
 use crate::digest::{Blob, Digest, Hasher};
 use crate::durable;
-use crate::image::{Image, ImageError, Layer};
+use crate::image::{Image, ImageError, Layer, SelectedManifest, select};
+use crate::manifest::Platform;
 use crate::reference::ImageReference;
 use crate::store::{ImageStore, StoreError, io_error};
 use crate::unpack::{LayerError, UnpackLimits};
@@ -86,9 +87,32 @@ impl ImageDocuments {
     /// `Read` if a needed document hasn't been added, `Platform` if an index has no image for this
     /// node, and another variant if a document is invalid.
     pub fn image(&self, digest: &Digest) -> Result<Image, ImageError> {
-        Image::read(digest, |digest| {
-            self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into())
-        })
+        Image::read(digest, |digest| self.get(digest))
+    }
+
+    /// Finds the manifest for `wanted`. `digest` names that, or an index that leads to it.
+    ///
+    /// # Errors
+    /// `Read` if a needed document hasn't been added, `Platform` if no index has such a manifest,
+    /// and another variant if a document is invalid.
+    pub fn select(
+        &self,
+        digest: &Digest,
+        wanted: &Platform,
+    ) -> Result<SelectedManifest, ImageError> {
+        select(digest, wanted, |digest| self.get(digest))
+    }
+
+    /// Returns the next document that [`Self::select`] needs, if any.
+    pub fn missing_manifest(&self, digest: &Digest, wanted: &Platform) -> Option<Digest> {
+        match self.select(digest, wanted) {
+            Err(ImageError::Read { digest, .. }) => Some(digest),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    fn get(&self, digest: &Digest) -> io::Result<Vec<u8>> {
+        self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into())
     }
 }
 

@@ -40,7 +40,7 @@ pub use digest::{Blob, Digest, DigestError};
 pub use files::{ImageFiles, inode_checksum};
 pub use gc::{GcError, GcSummary};
 pub use healthcheck::Healthcheck;
-pub use image::{Image, ImageError, Layer, MAX_DOCUMENT_BYTES};
+pub use image::{Image, ImageError, Layer, MAX_DOCUMENT_BYTES, SelectedManifest};
 pub use import::{CommitOptions, ImportError, ImportOptions, ImportedImage};
 pub use ingest::{BlobClaim, ImageDocuments, ImageIngest, IngestError};
 pub use manifest::{Descriptor, ManifestOrIndex, OCI_MANIFEST, Platform, PlatformError};

@@ -59,31 +59,24 @@ pub struct PlatformError {
 }
 
 impl ManifestOrIndex {
-    /// Selects the manifest for `wanted` from an index. Returns `None` if this document is not an
-    /// index. If `wanted` has no variant, the lowest variant is selected, because it runs on the
-    /// most CPUs.
-    ///
-    /// # Errors
-    /// Fails if the index has no manifest for `wanted`. The error lists the available platforms.
-    pub fn select_platform(&self, wanted: &Platform) -> Result<Option<Blob>, PlatformError> {
-        let Some(listed) = &self.manifests else { return Ok(None) };
-        let fitting = listed
-            .iter()
-            .filter(|entry| entry.platform.as_ref().is_none_or(|has| has.matches(wanted)));
-        let best = fitting.min_by_key(|entry| {
+    /// Returns the entries of an index that may be for `wanted`, best first. If `wanted` has no
+    /// variant, the lowest variant is best, because it runs on the most CPUs.
+    pub(crate) fn entries_for(&self, wanted: &Platform) -> Vec<&Descriptor> {
+        let listed = self.manifests.iter().flatten();
+        let mut fitting: Vec<&Descriptor> = listed
+            .filter(|entry| entry.platform.as_ref().is_none_or(|has| has.matches(wanted)))
+            .collect();
+        fitting.sort_by_key(|&entry| {
             (entry.platform.is_none(), entry.platform.as_ref().map(|p| &p.variant))
         });
-        if let Some(entry) = best {
-            return Ok(Some(entry.blob()));
-        }
+        fitting
+    }
 
+    /// Returns the platforms that an index lists.
+    pub(crate) fn platforms(&self) -> impl Iterator<Item = &Platform> {
         // Docker lists attestations as images for `unknown/unknown`.
-        let offered =
-            listed.iter().filter_map(|entry| entry.platform.as_ref()).filter(|p| p.os != "unknown");
-        Err(PlatformError {
-            wanted: wanted.to_string(),
-            available: offered.map(Platform::to_string).collect(),
-        })
+        let listed = self.manifests.iter().flatten().filter_map(|entry| entry.platform.as_ref());
+        listed.filter(|platform| platform.os != "unknown")
     }
 }
 
@@ -104,6 +97,12 @@ impl Platform {
     pub fn matches(&self, wanted: &Self) -> bool {
         (&self.os, &self.architecture) == (&wanted.os, &wanted.architecture)
             && (wanted.variant.is_none() || self.variant == wanted.variant)
+    }
+
+    /// Whether this machine's CPU has the instructions of this platform's variant.
+    pub fn fits_this_cpu(&self) -> bool {
+        let level = self.variant.as_ref().and_then(|name| name.strip_prefix('v')?.parse().ok());
+        self.architecture != "amd64" || level.is_none_or(|level: usize| level <= x86_64_level())
     }
 }
 
@@ -146,39 +145,41 @@ pub(crate) fn host_architecture() -> &'static str {
     }
 }
 
+/// Returns this CPU's microarchitecture level, as the x86-64 psABI defines it.
+#[cfg(target_arch = "x86_64")]
+fn x86_64_level() -> usize {
+    macro_rules! has {
+        ($($feature:tt)+) => { $(is_x86_feature_detected!($feature))&&+ };
+    }
+
+    let further_levels = [
+        has!("cmpxchg16b" "popcnt" "sse3" "ssse3" "sse4.1" "sse4.2"),
+        has!("avx" "avx2" "bmi1" "bmi2" "f16c" "fma" "lzcnt" "movbe" "xsave"),
+        has!("avx512f" "avx512bw" "avx512cd" "avx512dq" "avx512vl"),
+    ];
+    1 + further_levels.into_iter().take_while(|is_supported| *is_supported).count()
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+fn x86_64_level() -> usize {
+    0
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn selects_manifest_by_platform() {
-        let offered =
-            ["windows/amd64", "linux/amd64/v3", "linux/amd64", "linux/arm64/v8", "unknown/unknown"];
-        let entry = |text: &str| Descriptor {
-            media_type: String::new(),
-            digest: Digest::of(text.as_bytes()),
-            size: 1,
-            platform: text.parse().ok(),
-            annotations: None,
-        };
-
-        let index = ManifestOrIndex {
-            media_type: None,
-            manifests: Some(offered.map(entry).into()),
-            config: None,
-            layers: None,
-        };
-
-        for (wanted, chosen) in [("linux/amd64", 2), ("linux/amd64/v3", 1), ("linux/arm64", 3)] {
-            assert_eq!(
-                index.select_platform(&wanted.parse().unwrap()),
-                Ok(Some(entry(offered[chosen]).blob()))
-            );
+    fn variant_must_fit_the_cpu() {
+        let flags = std::fs::read_to_string("/proc/cpuinfo").unwrap();
+        for (platform, fits) in [
+            ("linux/amd64", true),
+            ("linux/amd64/v1", true),
+            ("linux/amd64/v3", flags.contains(" avx2")),
+            ("linux/amd64/v4", flags.contains(" avx512vl")),
+            ("linux/amd64/v5", false),
+        ] {
+            assert_eq!(platform.parse::<Platform>().unwrap().fits_this_cpu(), fits, "{platform}");
         }
-
-        assert_eq!(
-            index.select_platform(&"linux/s390x".parse().unwrap()).unwrap_err().available,
-            offered[..4]
-        );
     }
 }

@@ -14,6 +14,7 @@ mod copy;
 mod disk;
 mod entry;
 mod layer;
+mod links;
 mod sparse;
 mod stack;
 mod tree;
@@ -25,6 +26,7 @@ use std::path::PathBuf;
 
 pub use self::disk::rebuild_layer;
 pub use self::entry::EntryError;
+use self::links::LowerLinks;
 pub use self::stack::stack_in_directories;
 use crate::compression::decompress;
 use crate::digest::Digest;
@@ -65,7 +67,7 @@ pub enum UnpackError {
     },
     /// Failed to create the extra top layer that sets the owner and mode of parent directories that
     /// have no tar entry of their own in the image's layers.
-    #[error("failed to create the parent directories that the layers of image {image} omit")]
+    #[error("failed to create the directories and links that the layers of image {image} omit")]
     Implied {
         image: Digest,
         #[source]
@@ -128,6 +130,14 @@ impl ImageStore {
         image: &Image,
         limits: &UnpackLimits,
     ) -> Result<Vec<PathBuf>, UnpackError> {
+        self.unpack_with_links(image, limits).map(|(roots, _)| roots)
+    }
+
+    fn unpack_with_links(
+        &self,
+        image: &Image,
+        limits: &UnpackLimits,
+    ) -> Result<(Vec<PathBuf>, LowerLinks), UnpackError> {
         let lock_error = |cause| UnpackError::Lock { image: image.manifest.clone(), cause };
         // The lock keeps garbage collection from removing the blobs and layers.
         let _shared = self.lock_shared().map_err(lock_error)?;
@@ -152,7 +162,12 @@ impl ImageStore {
             }
         }
 
-        Ok(roots)
+        let links = LowerLinks::resolve(&roots).map_err(|(at, cause)| UnpackError::Layer {
+            image: image.manifest.clone(),
+            layer: image.layers[at].blob.digest.clone(),
+            cause,
+        })?;
+        Ok((roots, links))
     }
 
     /// Unpacks an image layer if necessary, makes sure that its blob matches its OCI diff ID

@@ -173,6 +173,35 @@ fn overlayfs_mount_honors_whiteouts() {
 }
 
 #[test]
+fn hard_link_to_a_lower_layer_has_that_images_file() {
+    let base = |content: &[u8]| {
+        let layer = Tar::new().entry("tmp/", EntryType::Directory, 0o1777, b"");
+        layer.entry("usr/tool", EntryType::Regular, 0o4755, content).symlink("bin", "usr").finish()
+    };
+    let links =
+        Tar::new().hard_link("tmp/a", "bin/tool").hard_link("replaced", "usr/tool").finish();
+    let top = Tar::new().hard_link("b", "tmp/a").file("replaced", b"own").finish();
+
+    let test = TestStore::new();
+    let limits = dray_image::UnpackLimits::default();
+    for content in [b"one", b"two"] {
+        let layers = vec![base(content), links.clone(), top.clone()];
+        let image = test.import(&TestImage::plain("a:1", layers).oci_archive());
+        let layers = test.store.stack(&image, &limits).expect("stack");
+
+        let files = dray_image::ImageFiles::new(&layers);
+        let read = |path: &str| files.head(path.as_ref(), 9).expect("read");
+        let mode = |path: &str| files.metadata(path.as_ref()).expect("stat").mode() & 0o7777;
+        assert_eq!([read("tmp/a"), read("b"), read("replaced")], [content, content, b"own"]);
+        assert_eq!([mode("b"), mode("tmp")], [0o4755, 0o1777]);
+    }
+
+    let image = test.import(&TestImage::plain("a:2", vec![links]).oci_archive());
+    let error = test.store.unpack(&image, &limits).expect_err("no target");
+    assert!(format!("{error:?}").contains("hard link's target"), "{error:?}");
+}
+
+#[test]
 fn unpacks_ten_thousand_entries() {
     let mut tar = Tar::new();
     for n in 0..10_000 {

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use super::archive::{ImageArchive, parse_document};
 use super::{Candidate, ImportError, Staging, docker};
 use crate::digest::{Blob, Digest};
-use crate::manifest::{Descriptor, ManifestOrIndex};
+use crate::manifest::{Descriptor, ManifestOrIndex, Platform};
 
 /// Maximum nesting depth of OCI image indexes. Real layouts need two levels.
 const MAX_DEPTH: usize = 4;
@@ -93,7 +93,8 @@ impl Reader<'_> {
             return Ok(Some(FoundImage { manifest: blob.digest, config: config.digest }));
         }
 
-        for nested in document.manifests.iter().flatten() {
+        let wanted = Platform { architecture: self.architecture.into(), ..Platform::host() };
+        for nested in document.entries_for(&wanted) {
             if let Some(found) = self.find_image(nested, depth + 1)? {
                 return Ok(Some(found));
             }

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{Dev, FileType, Timespec, makedev};
@@ -59,6 +60,29 @@ pub(super) struct EntryMetadata {
     pub(super) mode: u32,
     pub(super) modified: Timespec,
     pub(super) xattrs: Vec<(OsString, Vec<u8>)>,
+}
+
+/// The xattrs that hold a file's POSIX ACLs.
+pub(super) const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
+/// Maximum size of an xattr value (xattr(7)).
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
+/// Returns the metadata of an unpacked file, with those of the named xattrs that it has.
+pub(super) fn read_file_metadata(file: &Path, attributes: &[&str]) -> io::Result<EntryMetadata> {
+    let found = file.symlink_metadata()?;
+    let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
+    let attribute = |name: &&str| {
+        let length = rustix::fs::lgetxattr(file, *name, &mut value[..]).ok()?;
+        Some((OsString::from(name), value[..length].to_vec()))
+    };
+
+    Ok(EntryMetadata {
+        uid: found.uid(),
+        gid: found.gid(),
+        mode: found.mode() & 0o7777,
+        modified: Timespec { tv_sec: found.mtime(), tv_nsec: found.mtime_nsec() },
+        xattrs: attributes.iter().filter_map(attribute).collect(),
+    })
 }
 
 /// Converts a tar entry's path to a path relative to the image layer's root. A leading `/` is

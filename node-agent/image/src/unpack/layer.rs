@@ -170,6 +170,13 @@ impl Unpacker {
     }
 
     fn link(&mut self, location: &TreeLocation, target: &Path) -> Result<(), EntryError> {
+        if self.tree.leaves_to_lower_layers(target) {
+            return self
+                .tree
+                .create_lower_link(location, target)
+                .map_err(io_error("record the hard link"));
+        }
+
         let target =
             self.tree.locate_existing(target).map_err(io_error("resolve the hard link target"))?;
         self.tree.create_hard_link(location, &target).map_err(io_error("create the hard link"))

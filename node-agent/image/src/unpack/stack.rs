@@ -3,17 +3,15 @@
 //! A layer may contain `tmp/seed` without an entry for `tmp`. Such an *implied* directory should
 //! keep the owner and mode from a lower layer, but overlayfs shows those of the topmost layer. The
 //! layer itself can't be fixed, because it is shared by images with different lower layers. So the
-//! image gets a synthetic top layer that contains only these directories.
+//! image gets a synthetic top layer that contains only these directories, and the files of
+//! [hard links to lower layers](super::links).
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Timespec, lgetxattr};
-
-use super::entry::EntryMetadata;
+use super::entry::{ACLS, read_file_metadata};
+use super::links::LowerLinks;
 use super::tree::{HAS_IMPLIED, IMPLIED, LayerTree};
 use super::{LayerError, UnpackError, UnpackLimits};
 use crate::digest::Digest;
@@ -22,10 +20,6 @@ use crate::files::{ImageFiles, is_marked, walk};
 use crate::image::Image;
 use crate::store::ImageStore;
 
-/// The xattrs that hold a directory's POSIX ACLs.
-const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
-/// Maximum size of an xattr value (xattr(7)).
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 /// Maximum depth at which implied directories (parents with no tar entry of their own in an image
 /// layer) get their owner and mode from a lower layer, because the cost is cubic in the depth.
 /// Deeper ones keep the default owner and mode.
@@ -39,10 +33,11 @@ impl ImageStore {
     /// Fails as [`Self::unpack`] does, or with `Implied` if the extra top layer for implied
     /// directories can't be built or mounted.
     pub fn stack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
-        let mut layers = dedup_layers(&self.unpack(image, limits)?);
-        if layers.iter().skip(1).any(|layer| is_marked(layer, HAS_IMPLIED)) {
+        let (layers, links) = self.unpack_with_links(image, limits)?;
+        let mut layers = dedup_layers(&layers);
+        if !links.is_empty() || layers.iter().skip(1).any(|layer| is_marked(layer, HAS_IMPLIED)) {
             let failed = |cause| UnpackError::Implied { image: image.manifest.clone(), cause };
-            self.ensure_implied(&layers, &image.manifest, limits).map_err(failed)?;
+            self.ensure_implied(&layers, &links, &image.manifest, limits).map_err(failed)?;
             layers.push(self.mount_layer(&image.manifest).map_err(failed)?);
         }
         Ok(layers)
@@ -53,6 +48,7 @@ impl ImageStore {
     fn ensure_implied(
         &self,
         layers: &[PathBuf],
+        links: &LowerLinks,
         manifest_digest: &Digest,
         limits: &UnpackLimits,
     ) -> io::Result<()> {
@@ -74,7 +70,7 @@ impl ImageStore {
         }
 
         let new_layer = self.new_layer(manifest_digest, limits)?;
-        write_implied(layers, LayerTree::new(&new_layer.root())?)?;
+        write_implied(layers, links, LayerTree::new(&new_layer.root())?, limits)?;
         new_layer.publish()
     }
 }
@@ -100,7 +96,9 @@ pub fn stack_in_directories(
     }
 
     let top = LayerTree::new(&layers[archives.len()]).map_err(LayerError::Prepare)?;
-    write_implied(&layers[..archives.len()], top).map_err(LayerError::Publish)?;
+    let unpacked = &layers[..archives.len()];
+    let links = LowerLinks::resolve(unpacked).map_err(|(_, cause)| cause)?;
+    write_implied(unpacked, &links, top, limits).map_err(LayerError::Publish)?;
     Ok(layers)
 }
 
@@ -113,9 +111,17 @@ fn dedup_layers(layers: &[PathBuf]) -> Vec<PathBuf> {
 
 /// Creates the implied directories of `layers` in `tree`. Each gets its metadata from the topmost
 /// layer that has a tar entry for it, or else from the topmost layer that has it at all.
-fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
+fn write_implied(
+    layers: &[PathBuf],
+    links: &LowerLinks,
+    mut tree: LayerTree,
+    limits: &UnpackLimits,
+) -> io::Result<()> {
+    let mut directories = implied_directories(layers)?;
+    directories.extend(links.directories().map(Path::to_owned));
+
     let mut created = Vec::new();
-    for path in implied_directories(layers)? {
+    for path in directories {
         let sources = ImageFiles::new(layers).sources(&path);
         let explicit = sources.iter().find(|source| !is_marked(source, IMPLIED));
         // A higher layer may have removed or replaced the directory.
@@ -127,8 +133,9 @@ fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
         let location = tree.locate(&path)?;
         tree.create_directory(&location)?;
 
-        created.push((path, directory_metadata(template)?));
+        created.push((path, read_file_metadata(template, &ACLS)?));
     }
+    links.write(&mut tree, limits)?;
 
     // Set metadata last: creating a directory would inherit its parent's ACL and change its
     // parent's mtime.
@@ -162,21 +169,4 @@ fn implied_directories(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
 
     paths.remove(Path::new(""));
     Ok(paths)
-}
-
-fn directory_metadata(dir: &Path) -> io::Result<EntryMetadata> {
-    let found = dir.symlink_metadata()?;
-    let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
-    let acl = |name: &str| {
-        let length = lgetxattr(dir, name, &mut value[..]).ok()?;
-        Some((OsString::from(name), value[..length].to_vec()))
-    };
-
-    Ok(EntryMetadata {
-        uid: found.uid(),
-        gid: found.gid(),
-        mode: found.mode() & 0o7777,
-        modified: Timespec { tv_sec: found.mtime(), tv_nsec: found.mtime_nsec() },
-        xattrs: ACLS.into_iter().filter_map(acl).collect(),
-    })
 }

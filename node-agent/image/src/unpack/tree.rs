@@ -27,6 +27,10 @@ pub(super) const IMPLIED: &str = "trusted.dray.implied";
 /// The xattr on an image layer's root that indicates that the layer may contain implied directories
 /// (parents with no tar entry of their own).
 pub(super) const HAS_IMPLIED: &str = "trusted.dray.implies";
+/// The xattr with the target of a hard link whose target isn't in the link's layer.
+pub(super) const LOWER_LINK: &str = "trusted.dray.link";
+/// The xattr on an image layer's root that indicates that the layer may have such links.
+pub(super) const HAS_LOWER_LINKS: &str = "trusted.dray.links";
 const IMPLIED_MODE: u32 = 0o755;
 /// Maximum attempts at `openat2`, which fails with `EAGAIN` when a concurrent rename anywhere may
 /// have affected its `..` checks. The window is microseconds, so this many is generous.
@@ -186,6 +190,33 @@ impl LayerTree {
                 AtFlags::empty(),
             )
         })
+    }
+
+    /// Whether only a lower layer can have `path`: this layer has nothing there, and nothing but
+    /// directories on the way.
+    pub(super) fn leaves_to_lower_layers(&self, path: &Path) -> bool {
+        let existing = |path| match self.locate_existing(path) {
+            Ok(location) => location.existing_file().ok(),
+            Err(cause) => is_missing(&cause).then_some(ExistingFile::Absent),
+        };
+        let mut parents = path.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
+
+        matches!(existing(path), Some(ExistingFile::Absent))
+            && parents.all(|dir| {
+                matches!(existing(dir), Some(ExistingFile::Absent | ExistingFile::Directory))
+            })
+    }
+
+    /// Creates the placeholder for a hard link to `target` in a lower layer.
+    pub(super) fn create_lower_link(
+        &mut self,
+        location: &TreeLocation,
+        target: &Path,
+    ) -> io::Result<()> {
+        self.create_file(location)?;
+        let target = target.as_os_str().as_encoded_bytes();
+        lsetxattr(location.path(), LOWER_LINK, target, XattrFlags::empty())?;
+        self.locate(Path::new(""))?.mark(HAS_LOWER_LINKS)
     }
 
     /// Creates a device or a FIFO.

@@ -1,9 +1,7 @@
 //! Fetches an image from another node, downloading only the layers that are missing locally.
 
 use anyhow::{Context as _, Result, ensure};
-use dray_image::{
-    Digest, ImageDocuments, ImageReference, MAX_DOCUMENT_BYTES, ManifestOrIndex, Platform,
-};
+use dray_image::{Digest, ImageDocuments, ImageReference, MAX_DOCUMENT_BYTES, Platform};
 use tokio_stream::StreamExt;
 
 use super::Images;
@@ -42,12 +40,11 @@ fn is_used_locally(images: &Images, digest: &Digest) -> bool {
 
 async fn documents(peer: &Peer, digest: &Digest) -> Result<ImageDocuments> {
     let mut documents = ImageDocuments::default();
-    let mut manifest: ManifestOrIndex =
-        serde_json::from_slice(&document(peer, digest, &mut documents).await?)?;
-    if let Some(chosen) = manifest.select_platform(&Platform::host())? {
-        manifest = serde_json::from_slice(&document(peer, &chosen.digest, &mut documents).await?)?;
+    while let Some(missing) = documents.missing_manifest(digest, &Platform::host()) {
+        document(peer, &missing, &mut documents).await?;
     }
 
+    let manifest = documents.select(digest, &Platform::host())?.manifest;
     let config = manifest.config.context("image manifest has no config")?;
     let platform: Platform =
         serde_json::from_slice(&document(peer, &config.digest, &mut documents).await?)?;

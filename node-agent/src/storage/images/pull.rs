@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use dray_image::{Image, ImageDocuments, ImageReference, Platform, PlatformError};
+use dray_image::{
+    Digest, Image, ImageDocuments, ImageReference, Platform, PlatformError, SelectedManifest,
+};
 use dray_proto::internal as wire;
 use dray_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, similar_tags};
 
@@ -45,7 +47,8 @@ pub(crate) async fn pull(
 ) -> Result<wire::StoredImage> {
     let wanted = PullSpec::parse(request)?;
     let open_for_pull = |source: &wire::Repository| {
-        Ok(Arc::new(client_for(source, progress)?.for_pull(&source.name)))
+        let repository = client_for(source, progress)?.for_pull(&source.name);
+        Ok(Arc::new(repository.with_cache(&images.pulled_documents)))
     };
     let repositories =
         request.repositories.iter().map(open_for_pull).collect::<Result<Vec<_>>>()?;
@@ -154,29 +157,24 @@ async fn resolve_first(
 async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, ImageDocuments)> {
     // The reference names either the image's manifest, or an index with a manifest per platform.
     let referenced = fetch_manifest(repository, wanted).await?;
-    let for_platform = match referenced.manifest.select_platform(&wanted.platform)? {
-        Some(entry) => repository.manifest(&entry.digest.to_string()).await?,
-        None => referenced.clone(),
-    };
+    let mut documents = ImageDocuments::default();
+    documents.add(referenced.bytes);
+    while let Some(digest) = documents.missing_manifest(&referenced.digest, &wanted.platform) {
+        documents.add(repository.manifest(&digest.to_string()).await?.bytes);
+    }
+    let selected = documents.select(&referenced.digest, &wanted.platform)?;
+    let selected_digest = Digest::of(&selected.bytes);
 
     if let Some(keys) = &wanted.keys {
         // The publisher may have signed either the index or the platform's manifest.
-        let mut digests = vec![referenced.digest, for_platform.digest.clone()];
+        let mut digests = vec![referenced.digest, selected_digest.clone()];
         digests.dedup();
         repository.verify_signed(&digests, keys).await?;
     }
 
-    let mut documents = ImageDocuments::default();
-    documents.add(fetch_config(repository, &for_platform).await?);
-    documents.add(for_platform.bytes);
-    // An image that is pulled by digest is stored under that digest, which may be the index's. So
-    // keep the referenced document too.
-    if wanted.reference.digest().is_some() {
-        documents.add(referenced.bytes);
-    }
-
-    let digest = wanted.reference.digest().unwrap_or(&for_platform.digest);
-    let image = documents.image(digest)?;
+    documents.add(fetch_config(repository, &selected).await?);
+    // An image that is pulled by digest is stored under that digest, which may be an index's.
+    let image = documents.image(wanted.reference.digest().unwrap_or(&selected_digest))?;
     Ok((image, documents))
 }
 
@@ -209,8 +207,8 @@ async fn fetch_manifest(repository: &Repository, wanted: &PullSpec) -> Result<Fe
 
 /// Fetches a manifest's config blob, and checks that it describes a container image for this node's
 /// platform.
-async fn fetch_config(repository: &Repository, fetched: &FetchedManifest) -> Result<Vec<u8>> {
-    let config = fetched.manifest.config.as_ref().context("image manifest has no config")?;
+async fn fetch_config(repository: &Repository, selected: &SelectedManifest) -> Result<Vec<u8>> {
+    let config = selected.manifest.config.as_ref().context("image manifest has no config")?;
     let bytes = repository.document(&config.digest).await?;
     let platform = serde_json::from_slice::<Platform>(&bytes).ok();
     let platform = platform.with_context(|| {
@@ -221,6 +219,16 @@ async fn fetch_config(repository: &Repository, fetched: &FetchedManifest) -> Res
         platform.matches(&host),
         PlatformError { wanted: host.to_string(), available: vec![platform.to_string()] }
     );
+
+    // Builders state the variant in the index, in the config, or in both.
+    let in_index = selected.entry.as_ref().and_then(|entry| entry.platform.as_ref());
+    for platform in in_index.into_iter().chain([&platform]) {
+        ensure!(
+            platform.fits_this_cpu(),
+            "the image is built for {platform}, and this node's CPU lacks some of those \
+             instructions: use a build for an older CPU, or pull on another node with --node"
+        );
+    }
 
     Ok(bytes)
 }

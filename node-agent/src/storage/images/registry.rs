@@ -91,11 +91,7 @@ pub(crate) async fn push(
         .await
         .context("failed to read the image manifest")?;
 
-    let mut blobs: Vec<Blob> = image
-        .blobs()
-        .filter(|blob| blob.digest != *image.platform_manifest_digest())
-        .cloned()
-        .collect();
+    let mut blobs: Vec<Blob> = image.config_and_layers().cloned().collect();
     blobs.sort_by(|a, b| a.digest.cmp(&b.digest));
     blobs.dedup();
 

@@ -376,10 +376,17 @@ fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Res
     )?;
 
     expect_success(cluster, &format!("image pull {name}:multi"), "", &[digest(image)?])?;
+    let nested = registry.put_manifest("app:nested", &index(&[&both]))?;
+    expect_success(cluster, &format!("image pull {name}:nested"), "", &[digest(image)?])?;
+
+    ours["platform"]["variant"] = "v5".into();
+    registry.put_manifest("app:future", &index(&[&ours]))?;
+    expect_failure(cluster, &format!("image pull {name}:future"), "", &["/v5", "CPU lacks"])?;
+
     expect_success(
         cluster,
         "apply -f - --wait --timeout 60s",
-        &workload("pinned", 2, &format!("{name}@{}", digest(&both)?)),
+        &workload("pinned", 2, &format!("{name}@{}", digest(&nested)?)),
         &[],
     )?;
 
