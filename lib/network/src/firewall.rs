@@ -5,22 +5,18 @@
 //! `dray_udp`. Other tables are left alone, and packets that they drop stay dropped.
 
 mod rules;
-mod sets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::{fs, io};
 
-pub(crate) use sets::{
-    Endpoints, add_udp_requests, list_addresses, list_resets, list_udp_requests,
-};
-
 use crate::address::HOST_END_PREFIX;
 use crate::flows::{PublishedPort, Transport};
 use crate::netns::NetNsError;
 use crate::node::{NodeNetwork, set_sysctl};
-use crate::{flows, tool};
+use crate::sets::list_addresses;
+use crate::{flows, sets, tool};
 
 /// The mark of a packet for a task that the rules have let pass. A packet without it has arrived
 /// while the rules were missing. The kernel clears a packet's mark when it leaves a container.

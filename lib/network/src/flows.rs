@@ -32,12 +32,12 @@ use rtnetlink::packet_route::rule::RuleAttribute;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BRIDGE;
-use crate::firewall::{Endpoints, add_udp_requests, list_udp_requests};
 use crate::netfilter::{self, NetfilterSocket};
 use crate::netlink::LinkError;
 use crate::netns::NetNsError;
 use crate::node::NodeNetwork;
 use crate::service::Service;
+use crate::sets::{Endpoints, add_udp_requests, list_udp_requests};
 
 /// Top byte of the conntrack mark of an external connection whose NAT is done by another node (its
 /// gateway). The other bytes are the low bytes of that node's address.

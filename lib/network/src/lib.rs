@@ -41,6 +41,7 @@ pub mod node;
 pub mod packet_buffer;
 pub mod probe;
 pub mod service;
+mod sets;
 mod sys;
 mod tool;
 pub mod veth;

@@ -13,10 +13,10 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 
 use crate::address::{Mac, host_end_name};
 use crate::bridge::BRIDGE;
-use crate::firewall::list_addresses;
 use crate::floating::uplinks;
 use crate::netlink::LinkError;
 use crate::node::NodeNetwork;
+use crate::sets::list_addresses;
 use crate::sys::OFFLOAD_HEADER_BYTES;
 use crate::tool;
 

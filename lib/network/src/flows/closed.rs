@@ -11,9 +11,9 @@ use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use crate::address::Mac;
-use crate::firewall::{Endpoints, list_resets};
 use crate::node::NodeNetwork;
 use crate::probe::set_checksum;
+use crate::sets::{Endpoints, list_resets};
 use crate::sys::OFFLOAD_HEADER_BYTES;
 
 /// How long the tasks get to answer. A later reset counts in the next call.

@@ -12,8 +12,8 @@
 //!
 //! What the node routes to the outside passes no bridge port, and conntrack admits its replies.
 
-use crate::firewall::sets::{REQUESTS_SET, UDP_TABLE};
 use crate::firewall::{FILTERED_MARK, REQUEST_MARK, UNADMITTED_MARK};
+use crate::sets::{REQUESTS_SET, UDP_TABLE};
 
 /// How long a peer may answer after the last datagram in either direction, in seconds. The default
 /// of conntrack for a UDP stream.

@@ -1,4 +1,5 @@
-//! Reads and extends the sets of the loaded ruleset. That happens too often to start `nft` for it.
+//! Reads and extends the sets of the firewall's loaded ruleset. That happens too often to start
+//! `nft` for it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,8 +21,8 @@ use crate::netfilter::{NetfilterSocket, message};
 
 const TABLE: &str = "dray";
 /// The bridge table with the set of the closed tasks' UDP requests.
-pub(super) const UDP_TABLE: &str = "dray_udp";
-pub(super) const REQUESTS_SET: &str = "requests";
+pub(crate) const UDP_TABLE: &str = "dray_udp";
+pub(crate) const REQUESTS_SET: &str = "requests";
 
 /// The elements of one request fit into a netlink attribute, which has at most 64 KiB.
 const ELEMENTS_PER_REQUEST: usize = 1024;
@@ -30,7 +31,7 @@ const ELEMENTS_PER_REQUEST: usize = 1024;
 pub(crate) type Endpoints = (SocketAddrV4, SocketAddrV4);
 
 /// Whether all of Dray's tables exist.
-pub(super) fn are_loaded() -> io::Result<bool> {
+pub(crate) fn are_loaded() -> io::Result<bool> {
     let tables = [
         (NetfilterProtoFamily::Bridge, TABLE),
         (NetfilterProtoFamily::Bridge, UDP_TABLE),
@@ -48,7 +49,7 @@ pub(super) fn are_loaded() -> io::Result<bool> {
 }
 
 /// Adds instances to the anti-spoofing sets, in one transaction.
-pub(super) fn add_instances(instances: &BTreeMap<String, Ipv4Addr>) -> io::Result<()> {
+pub(crate) fn add_instances(instances: &BTreeMap<String, Ipv4Addr>) -> io::Result<()> {
     let mut additions = Vec::new();
     for (instance, &address) in instances {
         // Each part of a concatenated key is padded to a multiple of four bytes.
