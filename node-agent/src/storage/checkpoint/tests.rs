@@ -389,3 +389,50 @@ fn unsupported_format_error_names_both_versions() {
 
     assert_eq!(std::fs::read(&path).unwrap(), old);
 }
+
+/// Prints the CPU time of writing and of replaying incompressible memory, which is the worst case.
+#[test]
+#[ignore = "a measurement, which takes half a minute"]
+fn cost_of_encryption() {
+    const MIB: usize = 128;
+    let memory = noise(1, MIB << 20);
+    let messages: Vec<_> = (0..MIB)
+        .map(|mib| {
+            let runs = vec![PageRun { first: mib as u64 * 256, count: 256 }];
+            let data = memory.slice(mib << 20..(mib + 1) << 20);
+            let pages = MigratePages { process: 1, runs, data, coding: 0, checksum: 7 };
+            MigrateRequest { message: Some(Message::Pages(pages)) }
+        })
+        .collect();
+
+    for _ in 0..5 {
+        let dir = tempfile::tempdir().unwrap();
+        for link in [plain(&dir.path().join("plain")), encrypted(&dir.path().join("encrypted"))] {
+            let started_ms = cpu_time_ms();
+            let mut writer = CheckpointWriter::create(&link, &header(None), None).unwrap();
+            for message in &messages {
+                writer.put(message.clone()).unwrap();
+            }
+            writer.finish(&TRAILER).unwrap();
+
+            let written_ms = cpu_time_ms();
+            let chain = CheckpointChain::open(std::slice::from_ref(&link)).unwrap();
+            let read = replay(chain).unwrap();
+            let read_ms = cpu_time_ms() - written_ms;
+            assert!(read == messages);
+
+            let write_ms = written_ms - started_ms;
+            let bytes = link.path.metadata().unwrap().len();
+            let is_encrypted = link.key.is_some();
+            println!(
+                "{MIB} MiB, encrypted: {is_encrypted}, write: {write_ms} ms, read: {read_ms} ms, \
+                 file: {bytes} bytes"
+            );
+        }
+    }
+}
+
+fn cpu_time_ms() -> u64 {
+    let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+    stat.split(' ').next().unwrap().parse::<u64>().unwrap() / 1_000_000
+}
