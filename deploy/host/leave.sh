@@ -17,7 +17,7 @@ stop_node() {
     stop_unit dray-drain
     # Only the shims of stopped containers remain in the agent's cgroup.
     systemctl kill --kill-whom=all --signal=KILL dray-node-agent 2>/dev/null || true
-    unmount_below "$node_run/" "$node_data/volumes" "$node_data/containers" "$node_data/images" "$node_data/members"
+    unmount_below "$node_run/" "$node_data/volumes" "$node_data/containers" "$node_data/images" "$node_data/members" "$node_data/shadows"
     remove_entries "$node_run" 'assignment.json boot-ids catalog.json checkpoints containers failing-probes first-id floating-ips.json lease.json secrets volumes'
     ip -o link show | sed -nE 's/^[0-9]+: (dray0|dray-[a-z]+|dv[0-9a-f]{13})[:@].*/\1/p' |
         while read -r link; do ip link delete "$link" 2>/dev/null || true; done
@@ -39,7 +39,7 @@ erase_scheduler() {
 }
 
 erase_node() {
-    remove_entries "$node_data" 'ballast hardware-ids checkpoints containers images maintenance members previous probe state volumes format'
+    remove_entries "$node_data" 'ballast hardware-ids checkpoints containers images maintenance members previous probe shadows state volumes format'
     remove_entries /etc/dray 'node-agent.toml node'
 }
 
