@@ -178,7 +178,7 @@ test-vm: images caddy ## whole machines in QEMU: Debian 12 and 13 with their ker
 test-stock: packages ## `make demo` and `make test` as a user of minimal Debian systems and a simulated Ubuntu (QUICK=1 compiles nothing; SYSTEMS=debian12, debian13 or ubuntu)
 	$(AS_ROOT) tests/stock.sh $(if $(QUICK),--quick) $(SYSTEMS)
 
-programs: caddy ## migrate real applications under load, ten times each (docs/compatibility.md; images of 180 MB)
+programs: caddy ## migrate real applications under load, ten times each (docs/internals/tested-software.md; images of 180 MB)
 	$(AS_ROOT) examples/images/build.sh --all
 	cargo build --locked --release $(BINARIES)
 	$(call from_conda,cargo-nextest)

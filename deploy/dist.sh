@@ -38,6 +38,7 @@ stage_dray() {
     put "$to/lib/systemd/networkd.conf.d/60-dray.conf" <deploy/systemd/dray-networkd.conf
     put "$to/lib/sysctl.d/60-dray.conf" <deploy/systemd/dray-sysctl.conf
     install -D -m 644 -t "$to/share/doc/dray" docs/*.md
+    install -D -m 644 -t "$to/share/doc/dray/internals" docs/internals/*.md
     install -D -m 644 -t "$to/share/doc/dray/examples" deploy/config/*.toml
     install -D -m 644 -t "$to/share/doc/dray/examples/monitoring" deploy/monitoring/*
     install -D -m 644 -t "$to/share/man/man8" deploy/man/*.8

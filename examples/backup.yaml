@@ -1,4 +1,4 @@
-# Backs up the volumes of all tasks in the namespace four times a day; see docs/data.md. First create its secret:
+# Backs up the volumes of all tasks in the namespace four times a day; see docs/backups.md. First create its secret:
 #   clusterctl secret create backup --from-file RESTIC_PASSWORD=backup.key \
 #     --from-literal AWS_ACCESS_KEY_ID=dray --from-stdin AWS_SECRET_ACCESS_KEY
 apiVersion: dray/v1

@@ -122,12 +122,12 @@ make_releases() {
     cp "$work/first/dray.sources" "$root/etc/apt/sources.list.d"
 }
 
-# Runs the commands of docs/install.md, and gives apt the key that they extract.
+# Runs the commands of docs/packages.md, and gives apt the key that they extract.
 check_manual_verification() {
     local extract verify
     extract="fingerprint=$(gpg --with-colons --list-keys trusted | awk -F: '/^fpr/ { print $10 }')
-        $(sed -n '/^    keys=/,/^$/p' "$top/docs/install.md")"
-    verify="$(sed -n '/^    verify() {/,/^    }/p' "$top/docs/install.md"); verify ./*.deb"
+        $(sed -n '/^    keys=/,/^$/p' "$top/docs/packages.md")"
+    verify="$(sed -n '/^    verify() {/,/^    }/p' "$top/docs/packages.md"); verify ./*.deb"
 
     refused "a stranger's dray.asc" 'nothing exported' as_user forged "$extract"
     mkdir "$work/both"

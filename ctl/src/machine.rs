@@ -218,7 +218,7 @@ impl Machine {
         })?;
         ensure!(
             !self.architecture.is_empty(),
-            "{self} has no dpkg; install the tarball (docs/install.md)"
+            "{self} has no dpkg; install the tarball (docs/packages.md)"
         );
 
         let keyring = flags.keyring.clone().or_else(|| variable("DRAY_KEYRING").map(PathBuf::from));

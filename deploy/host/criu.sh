@@ -35,7 +35,7 @@ is_tested_criu() { [[ $(checksums_in "${1%/*}/packages.txt") == "$(checksums_in 
 report_criu() {
     say criu "$(criu_version "$1") at $1 dumps and restores an open TCP connection"
     is_tested_criu "$1" ||
-        note "warning: this is not the tested build of CRIU. If its images have unknown fields, nothing can migrate (docs/install.md)"
+        note "warning: this is not the tested build of CRIU. If its images have unknown fields, nothing can migrate (docs/packages.md)"
 }
 
 # Prints the path of the system's CRIU, if one is installed outside $criu_prefix.

@@ -67,7 +67,7 @@ command reads every Secret, which the cluster records. Logs and arguments are le
 not read their namespace's Secrets, and so is the log of a task that has a Secret's former value.
 
 The file is readable only by you. clusterctl never uploads it or overwrites an existing file. See
-docs/install.md for the full contents.
+docs/troubleshooting.md for the full contents.
 
 Exit codes: 0 bundle written, even if incomplete; 1 nothing could be collected, or writing failed;
 130 interrupted. No file is left after 1 or 130.";

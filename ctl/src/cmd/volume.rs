@@ -65,7 +65,7 @@ Examples:
   clusterctl volume export db-0 -o db.volumes
 
 The file contains a crash-consistent snapshot of each filesystem. It is not encrypted; for encrypted
-backups, apply a BackupSchedule (see docs/data.md).";
+backups, apply a BackupSchedule (see docs/backups.md).";
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:

@@ -20,7 +20,7 @@ pub const REPORT_INTERVAL_MS: u64 = 10_000;
 const FINE_SLOTS: usize = 7;
 const FINE_SLOT_MS: u64 = REPORT_INTERVAL_MS;
 /// Three hours in buckets of five minutes, which is the resolution of the traces that the balancer
-/// was tuned on (docs/load-balancing.md).
+/// was tuned on (docs/internals/balancer.md).
 const COARSE_SLOTS: usize = 36;
 /// The resolution of the traces that the balancer was tuned on.
 const COARSE_SLOT_MS: u64 = 300_000;

@@ -60,7 +60,7 @@ pub(crate) fn from_secret(
 fn parse_variable(name: &str, key: &str, value: Vec<u8>) -> Result<String, String> {
     if !ALLOWED.split(' ').any(|allowed| allowed == key) {
         return Err(format!(
-            "the secret's key {key} is not allowed for backups (see docs/data.md); put all keys \
+            "the secret's key {key} is not allowed for backups (see docs/backups.md); put all keys \
              that must stay, including RESTIC_PASSWORD, into a file, and run `clusterctl secret \
              set {name} --replace --from-env-file FILE`"
         ));

@@ -17,7 +17,7 @@ pub use metrics::Metrics;
 
 /// Fraction of a node's capacity above which its load counts as contention, and so has a cost for
 /// placement and balancing. A lower knee keeps more headroom, and migrates more often. `make
-/// replay` shows the effect of changing this or the weights below (docs/load-balancing.md).
+/// replay` shows the effect of changing this or the weights below (docs/internals/balancer.md).
 pub const COST_KNEE: f32 = 0.8;
 /// Maximum fraction of the target node's memory that may be in use after a migration. A judgment:
 /// the rest is for errors of the estimate.

@@ -35,8 +35,8 @@ pub(super) const BACKUP_EXAMPLES: &str = "\
 Examples:
   clusterctl volume backup nightly
 
-A BackupSchedule names the repository and selects the volumes (see docs/data.md). This command also
-works while the schedule is suspended. Ctrl-C only stops waiting: the cluster continues.";
+A BackupSchedule names the repository and selects the volumes (see docs/backups.md). This command
+also works while the schedule is suspended. Ctrl-C only stops waiting: the cluster continues.";
 
 pub(super) const LIST_EXAMPLES: &str = "\
 Examples:

@@ -2,8 +2,8 @@
 //!
 //! CRIU installs the filter in every process that it restores, while the task is frozen. Each time,
 //! the kernel compiles it and runs it for every syscall number. `seccompiler` needs a filter per
-//! action and five instructions per syscall, and `docs/decisions.md` has the figures of libseccomp.
-//! This module searches ranges of syscall numbers instead:
+//! action and five instructions per syscall, and `docs/internals/decisions.md` has the figures of
+//! libseccomp. This module searches ranges of syscall numbers instead:
 //!
 //! ```text
 //! other architecture: kill ─► binary search for the number's range

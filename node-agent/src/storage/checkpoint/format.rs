@@ -1,4 +1,4 @@
-//! The checkpoint file format, specified in `docs/checkpoint-format.md`.
+//! The checkpoint file format, specified in `docs/internals/formats.md`.
 //!
 //! ```text
 //! plain:     "DRAYCKPT" | 4 u32 | section ...

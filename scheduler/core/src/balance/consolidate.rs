@@ -16,7 +16,7 @@ use crate::state::has_stopped;
 
 /// The fixed cost that consolidation charges for keeping a node in use, as a fraction of the node's
 /// cores. A higher rent empties more nodes, and accepts more contention on the others. `make
-/// replay` shows both (docs/load-balancing.md).
+/// replay` shows both (docs/internals/balancer.md).
 const NODE_RENT: f32 = 0.04;
 /// Hysteresis for consolidation: the utilization at which a node counts as contended
 /// ([`COST_KNEE`]) is lowered by this much for nodes that receive an emptied node's tasks, so that

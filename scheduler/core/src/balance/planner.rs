@@ -38,7 +38,7 @@ const BLOCKED_MAX: usize = 10;
 const PAYBACK_S: f32 = 600.0;
 /// Base cost that the balancer assumes for any migration, in core-seconds. More is added per second
 /// of freeze time and per GiB of memory. These prices are no measurements. Like the rest of the
-/// cost model, they were tuned with `make replay` on the traces in docs/load-balancing.md.
+/// cost model, they were tuned with `make replay` on the traces in docs/internals/balancer.md.
 const FIXED_PRICE: f32 = 34.0;
 /// The price of a second of freeze time. Tuned like [`FIXED_PRICE`].
 const PRICE_PER_FROZEN_S: f32 = 10.0;

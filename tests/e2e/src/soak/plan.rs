@@ -172,7 +172,7 @@ impl fmt::Display for FaultTrigger {
     }
 }
 
-/// How a migration must end. `docs/soak.md` has the same table.
+/// How a migration must end. `docs/internals/soak.md` has the same table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExpectedOutcome {
     Migrated,

@@ -1,6 +1,6 @@
 //! Application compatibility tests. Each application is migrated ten times under load from its own
 //! client. The client must see no errors, and the data is verified afterwards. The results are
-//! recorded in `docs/compatibility.md`.
+//! recorded in `docs/internals/tested-software.md`.
 //!
 //! These tests need the images that `make programs` builds; `make test` doesn't build them.
 

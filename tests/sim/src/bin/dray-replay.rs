@@ -2,7 +2,7 @@
 //! duration of a balancing round in a large cluster.
 //!
 //! Usage: `dray-replay [DIRECTORY [usage|openb|scale]...]`. The traces aren't in the repository;
-//! docs/load-balancing.md lists them.
+//! docs/internals/balancer.md lists them.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -26,7 +26,7 @@ fn main() -> Result<()> {
     let wants = |part: &str| arguments.len() < 2 || arguments[1..].iter().any(|word| word == part);
     match arguments.first().map(Path::new).filter(|dir| dir.is_dir()) {
         None => println!(
-            "no traces found: set TRACES to their directory (see docs/load-balancing.md); \
+            "no traces found: set TRACES to their directory (see docs/internals/balancer.md); \
              measuring only the duration of a balancing round"
         ),
         Some(dir) => {

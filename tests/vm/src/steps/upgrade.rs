@@ -1,5 +1,6 @@
 //! Rolling upgrade test: upgrades one VM at a time to a simulated next release, following
-//! `docs/install.md`, while a task with a connected client migrates between agents of one release.
+//! `docs/stability.md`, while a task with a connected client migrates between agents of one
+//! release.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
