@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, built_binaries_dir, built_binary, repository, with_cluster};
+use dray_local::DEFAULT_DIR;
 
 use crate::THREE_NODES;
 
@@ -56,6 +57,7 @@ fn campaign_guides_work() -> Result<()> {
 /// name as a comment. A line after a command must be in the command's output, apart from numbers
 /// and spacing.
 fn follow(cluster: &Cluster, page: &str) -> Result<()> {
+    let page = &page.replace(DEFAULT_DIR, &cluster.dir().to_string_lossy());
     let home = tempfile::tempdir()?;
     for name in ["examples", "target"] {
         symlink(repository().join(name), home.path().join(name))?;
