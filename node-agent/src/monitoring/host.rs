@@ -38,7 +38,9 @@ async fn follow_facts(machine: &Machine, node: &NodeHandle) -> Result<()> {
         let needed: Vec<_> = floating_ips.map(|ip| ip.network).collect();
 
         let failure = machine.read_host(&needed).await.err().map(|error| format!("{error:#}"));
-        if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
+        if failure != last_failure
+            && let Some(failure) = &failure
+        {
             tracing::warn!("failed to read the host's network and users: {failure}");
         }
         last_failure = failure;
