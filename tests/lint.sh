@@ -16,7 +16,7 @@ scripts() {
     files ! -name '*.*' | xargs -rd '\n' awk -v name="$1" '$0 ~ "^#!.*[/ ]" name "( |$)" { print FILENAME } { nextfile }'
 }
 
-shell=$(files -name '*.sh' && scripts '(ba|da)?sh')
+shell=$(files -name '*.sh' && scripts '(sh|bash|dash)')
 python=$(files -name '*.py' -o -name '*.pyi' && scripts 'python3?')
 typescript=$(files -regex '.*\.[cm]?[jt]sx?' ! -name schema.d.ts)
 python_source=$(grep -vE '(^|/)tests/' <<<"$python" || true)
