@@ -643,11 +643,8 @@ impl Cluster {
 
     /// Stops a scheduler or node agent with SIGTERM, as systemd would, and starts it again.
     pub fn restart(&self, daemon: &str) -> Result<()> {
-        let pid = self.pid(daemon)?;
-        self.ctl(&["local", "kill", daemon, "--signal", "TERM"])?;
-        wait::until_ok(&format!("{daemon} to exit"), DEFAULT_TIMEOUT, || {
-            ensure!(self.pid(daemon).ok() != Some(pid), "daemon is still running");
-            Ok(())
+        process::end_and_wait(self.pid(daemon)?, DEFAULT_TIMEOUT, |_| {
+            self.ctl(&["local", "kill", daemon, "--signal", "TERM"]).map(drop)
         })?;
         self.ctl(&["local", "start", daemon]).map(drop)
     }

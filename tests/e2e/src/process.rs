@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dray_linux::mountinfo;
@@ -217,20 +218,31 @@ fn freezer_has(pid: i32, v1: (&str, &str), v2: (&str, &str)) -> bool {
     })
 }
 
-/// Sends SIGKILL and waits up to 10 s until all threads have exited. Waits on a pidfd, because a
-/// process with no memory or command line in `/proc` may still be closing its files.
+/// Sends SIGKILL and waits up to 10 s until all threads have exited.
 pub fn kill_and_wait(pid: i32) -> Result<()> {
+    end_and_wait(pid, Duration::from_secs(10), |process| {
+        pidfd_send_signal(process, Signal::KILL)
+            .with_context(|| format!("failed to send SIGKILL to process {pid}"))
+    })
+}
+
+/// Calls `end`, and waits until all threads of a process have exited. Waits on a pidfd, because a
+/// process with no memory or command line in `/proc` may still be closing its files.
+pub(crate) fn end_and_wait(
+    pid: i32,
+    limit: Duration,
+    end: impl FnOnce(&OwnedFd) -> Result<()>,
+) -> Result<()> {
     let known = Pid::from_raw(pid).with_context(|| format!("invalid PID {pid}"))?;
     let process = match pidfd_open(known, PidfdFlags::empty()) {
         Err(rustix::io::Errno::SRCH) => return Ok(()),
         opened => opened.with_context(|| format!("failed to open a pidfd for process {pid}"))?,
     };
-    pidfd_send_signal(&process, Signal::KILL)
-        .with_context(|| format!("failed to send SIGKILL to process {pid}"))?;
+    end(&process)?;
 
-    let limit = Timespec { tv_sec: 10, tv_nsec: 0 };
-    let ended = retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&limit)))?;
-    ensure!(ended == 1, "process {pid} did not exit within 10 s of SIGKILL");
+    let wait = Timespec::try_from(limit)?;
+    let ended = retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&wait)))?;
+    ensure!(ended == 1, "process {pid} did not exit within {limit:?}");
 
     Ok(())
 }
