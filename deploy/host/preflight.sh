@@ -7,8 +7,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . deploy/host/kernel.sh
 
 readonly build_gb=$1 make_pid=$2
-# The local clusters keep their images and volumes in /var/tmp.
-readonly clusters_gb=2
+# The local clusters keep their images and volumes in /var/tmp. Volumes allocate their whole size.
+readonly clusters_gb=8
 
 check_tools() {
     local needed version
