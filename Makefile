@@ -15,8 +15,8 @@ SHELL := /usr/bin/setpriv --reuid $(SUDO_UID) --regid $(SUDO_GID) --init-groups 
 endif
 endif
 AS_ROOT := deploy/host/as-root.sh
-# Refuses an unsupported machine, or one without $(1) GB of disk for the build, and asks for sudo's password.
-preflight = deploy/host/preflight.sh $(1) $$PPID
+# Refuses an unsupported machine, or one without $(1) GB of disk for the build and $(2) GB for the clusters, and asks for sudo's password.
+preflight = deploy/host/preflight.sh $(1) $(2) $$PPID
 
 TOOLS := $(CURDIR)/target/tools
 # A Python environment with the clients that test the API.
@@ -91,7 +91,7 @@ caddy: setup ## build an image of Caddy from conda-forge, for the tests of the i
 	examples/images/build.sh caddy
 
 demo: ## live migration of Redis and PostgreSQL under load, a leader failover, load balancing and a rolling reboot (RELEASE=1 optimizes, KEEP=1 leaves the cluster up)
-	@$(call preflight,5)
+	@$(call preflight,5,8)
 	+$(call overlap,demo-binaries demo-files)
 	$(AS_ROOT) target/$(if $(RELEASE),release,debug)/dray-demo $(if $(KEEP),--keep)
 
@@ -127,7 +127,7 @@ fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
 test: ## unit, simulation and end-to-end tests, with a short run of each campaign (SLOW=1 adds tests/slow.txt; so do TIER=crates, and TIER=end-to-end with PART=K/N)
-	@$(call preflight,10)
+	@$(call preflight,10,20)
 	+$(call overlap,test-binaries test-files)
 	$(AS_ROOT) tests/run.sh $(if $(SLOW)$(TIER),--with-slow) $(TIER) $(PART)
 
@@ -144,11 +144,11 @@ test-unit: ## the tests of the decisions, the API's types and the libraries, and
 
 .PHONY: test-release
 test-all: ## every kind of test, in parts of under an hour; continues where it has stopped (PARTS=NAMES runs only those; tests/README.md)
-	@$(call preflight,10)
+	@$(call preflight,10,20)
 	tests/parts.sh $(or $(PARTS),--all)
 
 test-release: ## `make test-all`, and the parts that only a release needs
-	@$(call preflight,10)
+	@$(call preflight,10,20)
 	tests/parts.sh --release
 
 test-criu: test-binaries test-files ## the end-to-end tests of migrations again, with CRIU for each `clusterctl migrate` that names no engine

@@ -1,14 +1,12 @@
 #!/bin/bash
 # Refuses a machine on which `make demo` or `make test` can't work. Takes no time, needs no packages, and changes nothing.
 # Then asks for sudo's password, if any, and keeps it valid until the process MAKE_PID exits.
-# usage: preflight.sh GIGABYTES MAKE_PID
+# usage: preflight.sh BUILD_GB CLUSTERS_GB MAKE_PID
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . deploy/host/kernel.sh
 
-readonly build_gb=$1 make_pid=$2
-# The local clusters keep their images and volumes in /var/tmp. Volumes allocate their whole size.
-readonly clusters_gb=8
+readonly build_gb=$1 clusters_gb=$2 make_pid=$3
 
 check_tools() {
     local needed version
@@ -35,6 +33,7 @@ check_disk() {
     ((free + built >= build_gb * 1000)) ||
         problem "$PWD has $((free)) MB of free disk, and the build needs $((build_gb * 1000 - built)) MB"
 
+    # The local clusters keep their images and volumes in /var/tmp. Volumes allocate their whole size.
     free=$(free_mb /var/tmp)
     ((free >= clusters_gb * 1000)) || problem "/var/tmp has $((free)) MB of free disk, and the clusters need $clusters_gb GB"
 }
